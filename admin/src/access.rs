@@ -9,7 +9,7 @@ use quorate_protocol::access::{AccessChange, Name, Role, SystemKey, User};
 use quorate_protocol::command::{Answer, COMMAND_BYTES_MAX, Command, Get, Range, Txn, USERS_MAX};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{Revision, ShardId};
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 

@@ -17,8 +17,8 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Registration, node_beside};
-use quorate_transport::leader::ask_leader;
-use quorate_transport::stub::{
+use quorate_transport::dial::leader::ask_leader;
+use quorate_transport::dial::stub::{
     Context, RpcError, Stub, deadline_after, time_left, until, unwrap_error, within, wrap_error,
 };
 use quorate_transport::{CallError, ConnectError};

@@ -8,7 +8,7 @@ use quorate_client::router::command::{Range, ShardError};
 use quorate_client::router::{Level, Router, ShardId};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 
 use crate::{AdminError, Operator};
 

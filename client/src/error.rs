@@ -4,7 +4,7 @@ use quorate_protocol::command::{CommandError, LimitError, ShardError};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
-use quorate_transport::stub::{RpcError, unwrap_error};
+use quorate_transport::dial::stub::{RpcError, unwrap_error};
 
 use crate::address::BadAddress;
 use crate::token::Token;

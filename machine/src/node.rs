@@ -7,7 +7,7 @@ use quorate_node::{LOG_SEGMENT_BYTES_DEFAULT, OpenFailed};
 use quorate_process::port::{Port, with_port};
 use quorate_process::{Error, Process, Stop};
 use quorate_protocol::command::STATE_MACHINE_VERSION;
-use quorate_transport::relaying::Relay;
+use quorate_transport::relay::forward::Relay;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
 
 use crate::gateways;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use quorate_process::port::Port;
 use quorate_process::{Error, Process, open_files_max};
 use quorate_transport::Credentials;
-use quorate_transport::relaying::{Config, Relay, connections_max};
+use quorate_transport::relay::forward::{Config, Relay, connections_max};
 
 /// The minimum open file limit for relaying. With a lower limit, each target gets so few relay connections that a few
 /// stalled handshakes per second can lock out remote users.

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use quorate_process::port::Port;
 use quorate_process::{Error, Process};
 use quorate_server::{Config, Server};
-use quorate_transport::trace_context;
+use quorate_transport::wire::trace_context;
 use tokio::sync::oneshot;
 
 /// Runs a server as the only role of this process.

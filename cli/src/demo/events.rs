@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_trace_viewer::Trace;
 use quorate_trace_viewer::read::{EventId, EventRef};
-use quorate_transport::trace_context;
+use quorate_transport::wire::trace_context;
 
 /// The kind of the event that [`mark`] records.
 const MARK: &str = "step";

@@ -11,7 +11,7 @@ use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardI
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::Site;
-use quorate_transport::stub::{self, Context, RpcError, wrap_error};
+use quorate_transport::dial::stub::{self, Context, RpcError, wrap_error};
 use quorate_transport::sync::{Mutex, essential};
 use quorate_transport::{Credentials, boxed};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};

@@ -13,9 +13,9 @@ use quorate_protocol::access::{Denial, Name};
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryClient;
-use quorate_transport::leader::RegistryLink;
-use quorate_transport::link::AbandonedConnections;
-use quorate_transport::stub::{
+use quorate_transport::dial::leader::RegistryLink;
+use quorate_transport::dial::link::AbandonedConnections;
+use quorate_transport::dial::stub::{
     Context, RpcError, Stub, time_left, until, unwrap_error, wrap_error,
 };
 use quorate_transport::sync::Mutex;

@@ -18,7 +18,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::view::node_beside;
 use quorate_transport::dial::Greeted;
-use quorate_transport::link::DIAL_TIMEOUT_MS;
+use quorate_transport::dial::link::DIAL_TIMEOUT_MS;
 use quorate_transport::relay::{Member, RelayedError};
 use quorate_transport::sync::Mutex;
 use quorate_transport::{ConnectError, Credentials, Dial, Hello, Service};

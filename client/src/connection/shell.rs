@@ -13,7 +13,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quorate_protocol::entry::Token;
 use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::time::Moment;
-use quorate_transport::link::AbandonedConnections;
+use quorate_transport::dial::link::AbandonedConnections;
 use quorate_transport::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep_until};

@@ -9,7 +9,7 @@ use quorate_protocol::rpc::kv::{Level, ShardsRead};
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
 use quorate_transport::boxed;
-use quorate_transport::stub::{until, within};
+use quorate_transport::dial::stub::{until, within};
 use quorate_transport::sync::Mutex;
 use tokio::time::{Instant, sleep};
 

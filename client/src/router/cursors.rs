@@ -7,7 +7,7 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::Level;
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 
 use super::handle::Router;
 use super::options::ChangeOptions;

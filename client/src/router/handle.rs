@@ -13,7 +13,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KvClient, Level};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
-use quorate_transport::budget::PerKey;
+use quorate_transport::admission::budget::PerKey;
 use quorate_transport::{Credentials, boxed};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};

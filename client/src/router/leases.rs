@@ -7,7 +7,7 @@ use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_transport::boxed;
-use quorate_transport::stub::until;
+use quorate_transport::dial::stub::until;
 use tokio::time::Instant;
 
 use super::handle::Router;

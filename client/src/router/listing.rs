@@ -8,7 +8,7 @@ use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::shard::is_in_no_map;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::boxed;
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 use tokio::time::Instant;
 
 use super::changes::Changes;

@@ -6,7 +6,7 @@ use quorate_protocol::command::{KeyChange, ShardError, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_transport::boxed;
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 
 use super::handle::Router;
 use crate::connection::core::Route;

@@ -8,7 +8,7 @@ use quorate_protocol::command::{Command, Pace, Txn};
 use quorate_protocol::rpc::kv::{Level, Read};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
-use quorate_transport::stub::until;
+use quorate_transport::dial::stub::until;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 

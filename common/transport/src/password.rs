@@ -18,7 +18,7 @@ use quorate_protocol::access::{Name, PasswordHash, Principal, Proof, User};
 use quorate_protocol::ids::ClusterId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
-use crate::budget::PerKey;
+use crate::admission::budget::PerKey;
 use crate::sync::Mutex;
 
 /// The delay before the answer to a wrong password.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::PROTOCOL_VERSION;
-use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{
     CallError, ConnectError, Hello, KnownCluster, Link, Listener, Responder, Service, Traced,
     connect, serve_channel,

@@ -27,7 +27,7 @@ use quorate_protocol::rpc::source::{News, SourceRequest, SourceResponse};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_transport::FRAME_BYTES_MAX;
-use quorate_transport::frame;
+use quorate_transport::wire::frame;
 use quorate_transport::wire::{Call, Reply, Wire};
 
 #[global_allocator]

@@ -12,7 +12,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::range_index::RangeIndex;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_protocol::shard::Tenure;
-use quorate_transport::budget::{Budget, Held};
+use quorate_transport::admission::budget::{Budget, Held};
 use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;

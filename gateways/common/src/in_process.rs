@@ -10,8 +10,9 @@ use quorate_client::router::Router;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
-use quorate_transport::own_node::OwnLink;
-use quorate_transport::{CallError, KnownCluster, OwnNode, trace_context};
+use quorate_transport::listen::own_node::OwnLink;
+use quorate_transport::wire::trace_context;
+use quorate_transport::{CallError, KnownCluster, OwnNode};
 
 /// Returns a router with the machine's permissions. `node` handles all of the router's reads and watches, so the router
 /// serves only that node's shard.

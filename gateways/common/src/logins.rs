@@ -11,9 +11,9 @@ use quorate_client::{Error, Revision};
 use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Name, Password, Principal, Proof, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{Level, PermissionsReply, Principals};
-use quorate_transport::audit;
+use quorate_transport::admission::audit;
+use quorate_transport::dial::stub::within;
 use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
-use quorate_transport::stub::within;
 
 /// The lifetime of a token. When a token expires, etcd clients log in again automatically.
 const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;

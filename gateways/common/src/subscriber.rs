@@ -11,7 +11,7 @@ use quorate_protocol::command::{
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::{Level, Refused, Watch, WatchReply};
 use quorate_protocol::shard::{Tenure, is_in_no_map};
-use quorate_transport::budget::{Budget, Held};
+use quorate_transport::admission::budget::{Budget, Held};
 use tokio::sync::Notify;
 
 use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchChanges, WatchId};

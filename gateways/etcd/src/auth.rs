@@ -15,7 +15,7 @@ use quorate_client::router::{Level, ReadOptions, Refused};
 use quorate_gateway::Logins;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::now_ms;
-use quorate_transport::audit;
+use quorate_transport::admission::audit;
 use quorate_transport::sync::{Mutex, MutexGuard};
 
 use crate::body::CALL_BYTES;

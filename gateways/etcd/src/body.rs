@@ -5,7 +5,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use quorate_transport::budget::Held;
+use quorate_transport::admission::budget::Held;
 
 use crate::frame::PREFIX_BYTES;
 use crate::status::{Code, Status, bad_request};

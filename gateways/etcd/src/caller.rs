@@ -10,7 +10,7 @@ use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::KnownCluster;
 use quorate_transport::OwnNode;
-use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::admission::budget::{Budget, PerKey};
 use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;

@@ -13,7 +13,7 @@ use quorate_protocol::access::AUDIT;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
-use quorate_transport::own_node::Standing;
+use quorate_transport::listen::own_node::Standing;
 use ring::digest::{Context, SHA256};
 use tokio::time::{Instant, sleep, timeout};
 

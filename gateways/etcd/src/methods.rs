@@ -7,7 +7,7 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 use hyper::{Request, StatusCode, Version};
-use quorate_transport::browser;
+use quorate_transport::listen::browser;
 use serde_json::json;
 
 use crate::response::{

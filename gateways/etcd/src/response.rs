@@ -13,7 +13,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use prost_reflect::MethodDescriptor;
-use quorate_transport::budget::{Budget, Held};
+use quorate_transport::admission::budget::{Budget, Held};
 use serde_json::{Value, json};
 
 use crate::body::CALL_BYTES;

@@ -13,8 +13,8 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Request, StatusCode};
 use prost::Message;
 use quorate_client::router::command::OPERATIONS_MAX;
-use quorate_transport::budget::{Budget, Held};
-use quorate_transport::port::Visitor;
+use quorate_transport::admission::budget::{Budget, Held};
+use quorate_transport::listen::port::Visitor;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_transport::budget::Budget;
+use quorate_transport::admission::budget::Budget;
 use tokio::sync::mpsc;
 
 use crate::body::{Frames, decode};

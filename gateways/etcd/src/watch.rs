@@ -17,7 +17,7 @@ use quorate_client::router::command::{CommandError, Get};
 use quorate_client::router::command::{KeyChange, Range};
 use quorate_client::{Error, Revision};
 use quorate_gateway::{Delivery, FeedItem, Subscriber, WatchId};
-use quorate_transport::budget::Held;
+use quorate_transport::admission::budget::Held;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::caller::{Caller, EncodedEvent};

@@ -20,9 +20,9 @@ use quorate_client::{Error, ErrorKind};
 use quorate_gateway::Logins;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::now_ms;
-use quorate_transport::audit;
-use quorate_transport::budget::{Budget, Held};
-use quorate_transport::port::Visitor;
+use quorate_transport::admission::audit;
+use quorate_transport::admission::budget::{Budget, Held};
+use quorate_transport::listen::port::Visitor;
 use quorate_transport::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -7,7 +7,7 @@ use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_protocol::access::Name;
 use quorate_transport::KnownCluster;
-use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::admission::budget::{Budget, PerKey};
 use quorate_transport::progress::ThreadProgress;
 use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;

@@ -12,7 +12,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use quorate_transport::browser;
+use quorate_transport::listen::browser;
 
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};

@@ -9,8 +9,8 @@ use quorate_protocol::command::{Operation, Txn};
 use quorate_protocol::ids::ClusterId;
 use quorate_traces::stamp::STAMP_BYTES_MAX;
 use quorate_traces::{Fields, Level};
-use quorate_transport::frame::FRAME_BYTES_MAX;
 use quorate_transport::sync::Mutex;
+use quorate_transport::wire::frame::FRAME_BYTES_MAX;
 use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
 
 use crate::format::{

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_traces::chrome::{SpanLayer, SpanOptions};
 use quorate_traces::record::OnError;
 use quorate_traces::{ChromeTrace, EventLayer, Options, ProcessIdentity, Recorder};
-use quorate_transport::trace_context;
+use quorate_transport::wire::trace_context;
 use tracing::Dispatch;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;

@@ -17,9 +17,10 @@ use quorate_protocol::rpc::source::SourceResponse;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use quorate_store::{Action, Store};
-use quorate_transport::budget::{Budget, Held, PerKey};
-use quorate_transport::own_node::ShardsReadCall;
-use quorate_transport::{KnownCluster, OwnNode, Responder, audit};
+use quorate_transport::admission::audit;
+use quorate_transport::admission::budget::{Budget, Held, PerKey};
+use quorate_transport::listen::own_node::ShardsReadCall;
+use quorate_transport::{KnownCluster, OwnNode, Responder};
 
 use super::Config;
 use super::meter::{Meter, PendingRequest};

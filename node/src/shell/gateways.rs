@@ -1,7 +1,7 @@
 //! Publishes the node's status to the gateways of this process, so that they can read it without a call.
 
 use quorate_store::Store;
-use quorate_transport::own_node::{OwnNode, Standing};
+use quorate_transport::listen::own_node::{OwnNode, Standing};
 
 use super::clients::Host;
 

@@ -60,11 +60,10 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory, Registration};
-use quorate_transport::relaying::Relay;
+use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::essential;
-use quorate_transport::{
-    Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed, trace_context,
-};
+use quorate_transport::wire::trace_context;
+use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;

@@ -24,12 +24,11 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Registration, View};
 use quorate_store::Store;
-use quorate_transport::leader::RegistryLink;
+use quorate_transport::dial::leader::RegistryLink;
 use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
-use quorate_transport::{
-    Accepted, CallError, ConnectError, Link, Responder, Service, boxed, trace_context,
-};
+use quorate_transport::wire::trace_context;
+use quorate_transport::{Accepted, CallError, ConnectError, Link, Responder, Service, boxed};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};

@@ -13,7 +13,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::time::Moment;
-use quorate_transport::own_node::FromGateway;
+use quorate_transport::listen::own_node::FromGateway;
 use quorate_transport::sync::essential;
 use quorate_transport::{Accepted, Listener, Service};
 use tokio::net::TcpListener;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
-use quorate_transport::leader::{RegistryLink, ask_leader};
-use quorate_transport::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
+use quorate_transport::dial::leader::{RegistryLink, ask_leader};
+use quorate_transport::dial::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{CallError, KnownCluster, Link, Service};
 

@@ -21,7 +21,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Change, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_store::Store;
-use quorate_transport::trace_context;
+use quorate_transport::wire::trace_context;
 use tracing::Span;
 
 use super::meter::Meter;

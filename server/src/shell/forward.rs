@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
-use quorate_transport::leader::RegistryLink;
+use quorate_transport::dial::leader::RegistryLink;
 use quorate_transport::{KnownCluster, Link, Responder, Service};
 
 /// If the leader does not respond within this time, the client gets no response either.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::ids::DiskId;
 use quorate_traces::Level;
-use quorate_transport::stub::{unwrap_error, within};
+use quorate_transport::dial::stub::{unwrap_error, within};
 use quorate_transport::sync::essential;
 use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service, Traced};
 use serde::{Deserialize, Serialize};

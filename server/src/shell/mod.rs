@@ -36,11 +36,12 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
+use quorate_transport::admission::audit;
 use quorate_transport::progress::ThreadProgress;
-use quorate_transport::relaying::Relay;
+use quorate_transport::relay::forward::Relay;
 use quorate_transport::{
     Accepted, ConnectError, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls,
-    audit, boxed, serve_channel,
+    boxed, serve_channel,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

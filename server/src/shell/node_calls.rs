@@ -11,7 +11,7 @@ use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{
     Announcement, AppointeeClient, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
-use quorate_transport::stub::{
+use quorate_transport::dial::stub::{
     Context, RpcError, Stub, time_left, unwrap_error, within, wrap_error,
 };
 use quorate_transport::sync::essential;

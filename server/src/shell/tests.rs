@@ -4,7 +4,8 @@ use quorate_protocol::access::{Proof, Serial};
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::rpc::registry::SettingChange;
 use quorate_transport::relay::Member;
-use quorate_transport::{Dial, Hello, Link, relaying};
+use quorate_transport::relay::forward;
+use quorate_transport::{Dial, Hello, Link};
 
 use super::*;
 
@@ -66,7 +67,7 @@ async fn a_server_with_lost_state_says_so_and_stops() {
 async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
     let dir = tempfile::tempdir().unwrap();
     let (mut server, port, address) = open(dir.path()).await;
-    let (relay, work) = Relay::new(relaying::Config {
+    let (relay, work) = Relay::new(forward::Config {
         credentials: Credentials::machine(None),
         servers: vec![address.clone()],
         node: None,

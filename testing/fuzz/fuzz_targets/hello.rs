@@ -8,7 +8,7 @@
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
 use quorate_protocol::ids::{ClusterId, DiskId};
-use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::{Hello, Service};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};

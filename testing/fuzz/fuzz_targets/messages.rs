@@ -22,9 +22,10 @@ use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_traces::record::EVENT_BYTES_MAX;
 use quorate_traces::{Fields, Stamp};
-use quorate_transport::trace_context::LoggedMessage;
+use quorate_transport::wire::trace_context::LoggedMessage;
 use quorate_transport::wire::{Call, Reply, Wire};
-use quorate_transport::{FrameError, frame};
+use quorate_transport::wire::frame;
+use quorate_transport::{FrameError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -15,7 +15,7 @@ use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
 use quorate_fuzz::machine::{PORTS, exchange};
 use quorate_protocol::ids::ClusterId;
-use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::relay::Member;
 use quorate_transport::{Hello, Service};
 

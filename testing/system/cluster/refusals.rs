@@ -5,7 +5,7 @@ use std::path::Path;
 use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{SHORT_TIMEOUT, assert_exit, exit_of};
 use quorate_protocol::since::PROTOCOL_VERSION;
-use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::wire::hello::HELLO_BYTES;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -17,7 +17,7 @@ use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{Change, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
-use quorate_transport::port::{HANDSHAKES_MAX, Visitor};
+use quorate_transport::listen::port::{HANDSHAKES_MAX, Visitor};
 use quorate_transport::tls::MACHINE_NAME;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 
@@ -227,7 +227,7 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
         accepted.send(visitor.principal.to_string()).unwrap();
         async {}
     };
-    tokio::spawn(quorate_transport::port::serve_each(
+    tokio::spawn(quorate_transport::listen::port::serve_each(
         listener,
         machine.credentials("machine").tls,
         1,

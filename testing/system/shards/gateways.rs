@@ -11,7 +11,7 @@ use quorate_client::router::command::{CommandError, Range};
 use quorate_gateway::{Delivery, Feed, Subscriber, WatchId};
 use quorate_harness::postgres::Postgres;
 use quorate_harness::{TIMEOUT, free_pairs, stderr, wait_until};
-use quorate_transport::budget::Budget;
+use quorate_transport::admission::budget::Budget;
 
 use super::cluster::Cluster;
 use super::commands::{fails, ok, two_shards};

@@ -15,8 +15,8 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use quorate_protocol::view::Registration;
+use quorate_transport::relay::forward::{Config, Relay};
 use quorate_transport::relay::{Member, RelayedError};
-use quorate_transport::relaying::{Config, Relay};
 use quorate_transport::sync::Mutex;
 use quorate_transport::tls::{
     AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, OBSERVER_NAME, USER_SUFFIX,

@@ -14,12 +14,12 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::shard::Site;
-use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
-use quorate_transport::hello::HELLO_BYTES;
-use quorate_transport::relay::{Member, RelayedError};
-use quorate_transport::relaying::{
+use quorate_transport::relay::forward::{
     ADDRESS_DIALS_MAX, Config, LOOKUP_PAUSE, RELAYED_HANDSHAKES_MAX,
 };
+use quorate_transport::relay::{Member, RelayedError};
+use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::wire::{Call, Reply};
 use quorate_transport::{ConnectError, Credentials, Hello, Service};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::time::Millis;
-use quorate_transport::connection::READ_CHUNK_BYTES;
+use quorate_transport::wire::connection::READ_CHUNK_BYTES;
 use quorate_transport::{Accepted, Listener, Service, serve_channel};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_protocol::access::Name;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Moment;
-use quorate_transport::budget::{Budget, Held, PerKey};
+use quorate_transport::admission::budget::{Budget, Held, PerKey};
 
 use super::filter_index::{FilterIndex, Shape, Tally};
 use super::io::ConnectionId;

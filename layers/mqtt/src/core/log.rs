@@ -230,7 +230,7 @@ mod tests {
     use quorate_protocol::ids::Revision;
     use quorate_protocol::seeded::SeededRng;
     use quorate_protocol::time::Timestamp;
-    use quorate_transport::budget::Budget;
+    use quorate_transport::admission::budget::Budget;
     use rmqtt_codec::types::QoS;
 
     use super::*;

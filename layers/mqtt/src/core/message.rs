@@ -9,7 +9,7 @@ use quorate_protocol::exact;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Headers;
 use quorate_protocol::time::Timestamp;
-use quorate_transport::budget::{Budget, Held};
+use quorate_transport::admission::budget::{Budget, Held};
 use rmqtt_codec::types::QoS;
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,7 @@ use quorate_protocol::exact;
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
-use quorate_transport::budget::Budget;
+use quorate_transport::admission::budget::Budget;
 use rmqtt_codec::types::QoS;
 use serde::de::DeserializeOwned;
 

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use quorate_machine::Error;
 use quorate_transport::Tls;
-use quorate_transport::devices::{CertificateFileError, CertificateFiles, PortCertificate, Reload};
+use quorate_transport::listen::devices::{
+    CertificateFileError, CertificateFiles, PortCertificate, Reload,
+};
 
 use crate::login_name::user_of;
 

@@ -30,7 +30,7 @@ use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
 use quorate_process::port::{Port, is_loopback, with_port};
-use quorate_transport::devices::{CertificateFiles, DeviceTls, PortCertificate};
+use quorate_transport::listen::devices::{CertificateFiles, DeviceTls, PortCertificate};
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value as Json;
 
@@ -134,7 +134,7 @@ impl Mqtt {
         }
         // Leave file descriptors for the node, the relay and the other ports.
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-        let of_relay = 2 * quorate_transport::relaying::connections_max(files);
+        let of_relay = 2 * quorate_transport::relay::forward::connections_max(files);
         let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
         let sockets_max = spare / ports.len();
         let connect = assembly.connector();

@@ -9,7 +9,7 @@ use quorate_client::router::command::{
 use quorate_client::router::{ChangeOptions, Denial, Level, ReadOptions, Refused, Router};
 use quorate_gateway::Logins;
 use quorate_protocol::access::Principal;
-use quorate_transport::audit;
+use quorate_transport::admission::audit;
 
 use crate::core::{Failure, Reply, Request};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use quorate_protocol::access::Principal;
-use quorate_transport::budget::{Budget, Held};
-use quorate_transport::devices::{DeviceVisitor, HANDSHAKE_TIMEOUT};
+use quorate_transport::admission::budget::{Budget, Held};
+use quorate_transport::listen::devices::{DeviceVisitor, HANDSHAKE_TIMEOUT};
 use quorate_transport::tls::Socket;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
 use tokio::sync::{Notify, Semaphore};

@@ -6,8 +6,8 @@
 use quorate_admin::Access;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{Name, Principal, Proof};
-use quorate_transport::audit;
-use quorate_transport::devices::{DeviceVisitor, Issuer};
+use quorate_transport::admission::audit;
+use quorate_transport::listen::devices::{DeviceVisitor, Issuer};
 use rmqtt_codec::v5::ConnectAckReason as Reason;
 
 use super::calls::TIMEOUT;

@@ -13,7 +13,7 @@ use quorate_gateway::Logins;
 use quorate_protocol::access::{Name, Principal, Proof, SystemKey, User};
 use quorate_protocol::exact;
 use quorate_protocol::record::{Key, Value};
-use quorate_transport::audit;
+use quorate_transport::admission::audit;
 use quorate_transport::password::PasswordKey;
 use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
 use serde::de::DeserializeOwned;

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
-use quorate_transport::devices::{DeviceTls, serve_devices};
+use quorate_transport::listen::devices::{DeviceTls, serve_devices};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -46,7 +46,7 @@ pub struct Listener {
     pub tls: Option<DeviceTls>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
-    /// The number of file descriptors that the port may use: see [`quorate_transport::devices`].
+    /// The number of file descriptors that the port may use: see [`quorate_transport::listen::devices`].
     pub sockets_max: usize,
 }
 

@@ -9,7 +9,7 @@ use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
-use quorate_transport::own_node::Standing;
+use quorate_transport::listen::own_node::Standing;
 use rmqtt_codec::v5::DisconnectReasonCode;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, timeout};

@@ -7,7 +7,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quorate_transport::browser;
+use quorate_transport::listen::browser;
 
 /// The maximum size of the upgrade request.
 pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;

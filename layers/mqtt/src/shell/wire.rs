@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_transport::tls::Socket;
-use quorate_transport::wrong_port::HelloGuard;
+use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_util::io::poll_read_buf;

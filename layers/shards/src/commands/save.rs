@@ -11,7 +11,7 @@ use quorate_client::router::{Level, ShardId};
 use quorate_client::{Error, Revision};
 use quorate_protocol::rpc::shard_recovery::{NextStep, RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::is_of_each_shard;
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
 
 use super::ranges;
 use super::shards::Shard;

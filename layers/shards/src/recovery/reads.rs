@@ -16,7 +16,7 @@ use quorate_protocol::access::Name;
 use quorate_protocol::command::{ANSWER_BYTES_MAX, Item, OperationResult};
 use quorate_protocol::rpc::kv::{KvResponse, ShardsRead};
 use quorate_transport::OwnNode;
-use quorate_transport::own_node::ShardsReadCall;
+use quorate_transport::listen::own_node::ShardsReadCall;
 
 /// The maximum number of reads that run at once, in total and for one user. Further reads are declined.
 const READS_MAX: usize = 64;

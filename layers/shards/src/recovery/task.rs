@@ -16,8 +16,8 @@ use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardS
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
-use quorate_transport::own_node::{OwnLink, Standing};
-use quorate_transport::stub::within;
+use quorate_transport::dial::stub::within;
+use quorate_transport::listen::own_node::{OwnLink, Standing};
 use tokio::time::Instant;
 
 use super::core::{self, Host};

@@ -40,7 +40,8 @@ use quorate_protocol::view::Members;
 use quorate_store::Store;
 use quorate_traces::{Host, Stamp, VectorClock};
 use quorate_transport::wire::{Call, Reply, Wire};
-use quorate_transport::{Traced, frame};
+use quorate_transport::wire::frame;
+use quorate_transport::{Traced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

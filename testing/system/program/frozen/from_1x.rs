@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use quorate_harness::{
     Fleet, assert_exit, exit_of, free_address, leaves_alone, run_ok, wait_until,
 };
-use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::wire::hello::HELLO_BYTES;
 
 use super::{KEYS, check_backup, check_limits, frozen_dir, unpack};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_protocol::command::{Range, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::HEADERS_BYTES_MAX;
-use quorate_transport::budget::Held;
+use quorate_transport::admission::budget::Held;
 use rmqtt_codec::v5::{ConnectAck, ConnectAckReason as Reason, LastWill, Packet};
 
 use super::delivery::release;

@@ -7,7 +7,7 @@ use quorate_protocol::access::Permissions;
 use quorate_protocol::command::{Get, GetResult, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_transport::budget::Budget;
+use quorate_transport::admission::budget::Budget;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::delivery::SendOutcome;

@@ -14,20 +14,20 @@ use tokio::time::sleep;
 
 use crate::Message;
 use crate::cluster::KnownCluster;
-use crate::connection::ServerConnection;
-use crate::connection_limit::{
+use crate::listen::port::{AcceptError, Port, REVOKED, in_time, secure};
+use crate::listen::relayed::{ConnectionOrigin, Handshakes};
+use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
+use crate::relay::forward::Relay;
+use crate::relay::{self, Target};
+use crate::service::Service;
+use crate::tls::socket::{move_here, tcp_of};
+use crate::tls::{Socket, into_tcp};
+use crate::wire::connection::ServerConnection;
+use crate::wire::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, ConnectionSlot, PEER_CONNECTIONS_MAX, ViaRelay,
 };
-use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status, version_mismatch};
-use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
-use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
-use crate::rate_limit::RateLimit;
-use crate::relay::{self, Target};
-use crate::relayed::{ConnectionOrigin, Handshakes};
-use crate::relaying::Relay;
-use crate::service::Service;
-use crate::socket::{move_here, tcp_of};
-use crate::tls::{Socket, into_tcp};
+use crate::wire::hello::{self, Hello, HelloError, HelloPolicy, Route, Status, version_mismatch};
+use crate::wire::rate_limit::RateLimit;
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::{PROTOCOL_VERSION, supports};

@@ -9,9 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::connection_limit::ViaRelay;
-use crate::port::AcceptError;
-use crate::relaying::RELAYED_HANDSHAKES_MAX;
+use crate::listen::port::AcceptError;
+use crate::relay::forward::RELAYED_HANDSHAKES_MAX;
+use crate::wire::connection_limit::ViaRelay;
 
 /// The origin of a connection.
 #[derive(Clone, Copy, Debug)]

@@ -23,14 +23,14 @@ use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::budget::{Budget, Held};
-use crate::connection_limit::AnswerBudget;
-use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
+use crate::admission::budget::{Budget, Held};
 use crate::dial::ConnectError;
-use crate::link::CallError;
+use crate::dial::link::CallError;
+use crate::listen::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::progress::ThreadProgress;
-use crate::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::sync::essential;
+use crate::wire::connection_limit::AnswerBudget;
+use crate::wire::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 
 /// The maximum number of calls, and of responses, that are forwarded in one batch.
 const BATCH_MAX: usize = 1_024;

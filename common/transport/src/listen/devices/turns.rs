@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use tokio::sync::{Notify, Semaphore};
 
 use super::slots::Source;
-use crate::budget::PerKey;
+use crate::admission::budget::PerKey;
 
 /// The number of steps in one round of the runtime. One source can also have only this many steps in the shared queue.
 const STEPS_MAX: usize = 8;

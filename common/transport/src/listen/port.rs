@@ -19,12 +19,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::audit;
-use crate::connection::prepare;
-use crate::connection_limit::{ConnectionLimit, ConnectionSlot};
-use crate::hello::HELLO_TIMEOUT_MS;
+use crate::admission::audit;
 use crate::service::Service;
 use crate::tls::{self, Audience, Socket, Tls};
+use crate::wire::connection::prepare;
+use crate::wire::connection_limit::{ConnectionLimit, ConnectionSlot};
+use crate::wire::hello::HELLO_TIMEOUT_MS;
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 
@@ -190,7 +190,7 @@ impl Visitor {
 }
 
 /// Serves each connection of another protocol in its own task. Once `connections_max` connections are open, a new one
-/// evicts an existing one: see [`connection_limit`](crate::connection_limit).
+/// evicts an existing one: see [`connection_limit`](crate::wire::connection_limit).
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::task::Context;
 
 use super::{CallError, ResponseSender};
-use crate::frame::{self, FRAME_BYTES_MAX, FrameError};
+use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError};
 
 pub(super) struct InFlight<Resp> {
     /// The callers by call id, each with the maximum length of its response.

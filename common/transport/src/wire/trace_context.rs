@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 
 use quorate_traces::{Fields, Host, Level, Recorder, Stamp};
 
-use crate::frame::IN_FLIGHT_MAX;
+use crate::wire::frame::IN_FLIGHT_MAX;
 use quorate_protocol::entry::Token;
 use quorate_protocol::record::Key;
 
@@ -49,7 +49,7 @@ pub trait Traced {
 
     /// Returns the maximum length of the response to this request. A longer response ends the connection.
     fn response_bytes_max(&self) -> usize {
-        crate::frame::FRAME_BYTES_MAX
+        crate::wire::frame::FRAME_BYTES_MAX
     }
 
     /// Writes the remaining fields.
@@ -250,9 +250,9 @@ mod tests {
     use tokio::io::{DuplexStream, duplex};
 
     use super::*;
-    use crate::connection::{ClientConnection, ServerConnection};
-    use crate::hello::Hello;
     use crate::service::Service;
+    use crate::wire::connection::{ClientConnection, ServerConnection};
+    use crate::wire::hello::Hello;
     use crate::wire::{Call as Request, Reply};
     use quorate_protocol::command::{Answer, Command, Txn};
     use quorate_protocol::entry_id::EntryId;

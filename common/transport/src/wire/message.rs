@@ -1,13 +1,13 @@
 //! The two messages on a connection after its hello: calls and answers.
 //!
 //! tarpc has such messages too, but its decoder panics on extreme deadlines, because it adds them to the current time
-//! without checking for overflow. Our messages therefore carry the remaining time, and [`serve`](crate::serve) caps it
+//! without checking for overflow. Our messages therefore carry the remaining time, and [`serve`](crate::listen::serve) caps it
 //! at [`DEADLINE_MS_MAX`].
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::trace_context::{LoggedMessage, Traced};
+use crate::wire::trace_context::{LoggedMessage, Traced};
 
 /// The maximum timeout of a call. Both ends cap longer timeouts at this value.
 pub const DEADLINE_MS_MAX: u32 = 60_000;

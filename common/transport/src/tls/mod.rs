@@ -12,6 +12,10 @@
 //! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. This module refuses
 //! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request.
 
+pub(crate) mod record_stream;
+#[cfg(feature = "server")]
+pub(crate) mod socket;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
@@ -37,8 +41,8 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
-use crate::record_stream::RecordStream;
 use crate::sync::{Mutex, MutexGuard};
+use crate::tls::record_stream::RecordStream;
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
 

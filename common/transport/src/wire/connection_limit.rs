@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use quorate_protocol::access::{Name, Principal};
 
-use crate::budget::{Budget, Held};
+use crate::admission::budget::{Budget, Held};
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 
@@ -42,7 +42,7 @@ pub const USER_BYTES_MAX: usize = 64 << 20;
 
 /// The number of bytes that each connection is always allowed to hold. All connections of a limited user share one such
 /// allowance. The memory for the requests of one service is bounded by these allowances, plus [`SERVICE_BYTES_MAX`],
-/// plus one frame of up to [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection.
+/// plus one frame of up to [`READ_CHUNK_BYTES`](crate::wire::connection::READ_CHUNK_BYTES) per connection.
 pub const SHARE_BYTES: usize = 128 << 10;
 
 /// The maximum number of bytes that an unauthenticated client's connection may hold. It is enough to ask for the

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::hello::MAGIC;
+use crate::wire::hello::MAGIC;
 
 /// The first bytes of a TLS handshake. No gateway protocol starts with these bytes.
 const TLS_START: &[u8] = &[22, 3];

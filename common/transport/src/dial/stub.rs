@@ -5,12 +5,12 @@
 //! leader.
 //!
 //! ```no_run
-//! # async fn example(link: quorate_transport::leader::RegistryLink) -> Result<(), quorate_transport::CallError> {
+//! # async fn example(link: quorate_transport::dial::leader::RegistryLink) -> Result<(), quorate_transport::CallError> {
 //! use std::time::Duration;
 //!
 //! use quorate_protocol::rpc::registry::RegistryClient;
 //! use quorate_transport::CallError;
-//! use quorate_transport::stub::{unwrap_error, within};
+//! use quorate_transport::dial::stub::{unwrap_error, within};
 //!
 //! let registry = RegistryClient::from(link);
 //! let status = registry.status(within(Duration::from_secs(1))).await.map_err(unwrap_error::<CallError>)?;
@@ -27,7 +27,7 @@ pub use tarpc::context::Context;
 use tokio::time::Instant;
 
 use crate::Message;
-use crate::link::Link;
+use crate::dial::link::Link;
 
 /// The context of a call with this deadline.
 #[must_use]

@@ -41,12 +41,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Message;
 use crate::cluster::KnownCluster;
-use crate::connection::ClientConnection;
 use crate::dial::{ConnectError, connect};
-use crate::frame::{FrameError, IN_FLIGHT_MAX};
-use crate::hello::Hello;
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
+use crate::wire::connection::ClientConnection;
+use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
+use crate::wire::hello::Hello;
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 use in_flight::InFlight;
 use quorate_protocol::ids::DiskId;

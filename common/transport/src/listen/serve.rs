@@ -2,7 +2,7 @@
 //!
 //! Processes handle requests in batches, and respond in any order, at any time and from any thread. tarpc's server is
 //! unsuitable, because it runs a task for each request and cancels the task when the client disconnects, whereas
-//! Quorate never cancels work that has started. It is also slow (see [`link`](crate::link)).
+//! Quorate never cancels work that has started. It is also slow (see [`link`](crate::dial::link)).
 //!
 //! Each request gets exactly one response, even if its caller is no longer waiting. Callers ignore responses that they
 //! do not need. A large response that is ready only after the deadline is replaced by a short error.
@@ -21,10 +21,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 use crate::Message;
-use crate::budget::{Budget, Held};
-use crate::connection::ServerConnection;
-use crate::connection_limit::{AnswerBudget, ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
-use crate::frame::{FrameError, IN_FLIGHT_MAX};
+use crate::admission::budget::{Budget, Held};
+use crate::wire::connection::ServerConnection;
+use crate::wire::connection_limit::{AnswerBudget, ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
+use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
 /// The maximum total size of the unanswered requests on one connection. Beyond that, reading stops.
@@ -151,7 +151,7 @@ impl<Resp> fmt::Debug for Responder<Resp> {
 /// Reading stops while
 /// * [`IN_FLIGHT_MAX`] requests or [`IN_FLIGHT_BYTES_MAX`] bytes of them are unanswered,
 /// * the client does not read its answers, or
-/// * the whole service holds too many bytes (see [`connection_limit`](crate::connection_limit)).
+/// * the whole service holds too many bytes (see [`connection_limit`](crate::wire::connection_limit)).
 ///
 /// When the connection ends, requests continue and their answers are dropped.
 ///
@@ -345,9 +345,9 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
-    use crate::frame::{self, FRAME_BYTES_MAX};
-    use crate::hello::Hello;
     use crate::service::Service;
+    use crate::wire::frame::{self, FRAME_BYTES_MAX};
+    use crate::wire::hello::Hello;
     use quorate_protocol::ids::ClusterId;
 
     type Inbox = Rc<RefCell<Vec<(Bytes, Responder<Bytes>)>>>;

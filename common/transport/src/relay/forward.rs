@@ -5,12 +5,6 @@
 //! The relay never evicts a connection, because logins are end to end and it cannot distinguish a user from an
 //! unauthenticated client. Instead it divides its capacity evenly among the processes that it knows, and reports each
 //! target's share to that target. The target stays well below its share, and decides which connections to close.
-//!
-//! * `targets`: finds the address of a target.
-//! * `pipe`: copies the bytes.
-
-mod targets;
-mod pipe;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,19 +19,20 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use self::targets::Targets;
-pub use self::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
-use crate::audit;
-use crate::budget::PerKey;
+use super::pipe;
+use super::targets::Targets;
+pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
+use crate::admission::audit;
+use crate::admission::budget::PerKey;
 use crate::cluster::{Credentials, KnownCluster};
-use crate::connection_limit::CLIENT_CONNECTIONS_MAX;
 use crate::dial::{self, Dial, Leg};
-use crate::hello::Hello;
 use crate::relay::{Refusal, Target, encode};
 use crate::service::Service;
-use crate::socket::{move_here, tcp_of};
 use crate::sync::Mutex;
+use crate::tls::socket::{move_here, tcp_of};
 use crate::tls::{Socket, into_tcp};
+use crate::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
+use crate::wire::hello::Hello;
 
 /// The maximum number of relayed handshakes in progress at a target.
 pub const RELAYED_HANDSHAKES_MAX: usize = 256;

@@ -25,12 +25,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::timeout_at;
 
 use crate::Message;
-use crate::connection::ClientConnection;
+use crate::dial::stub::deadline_after;
 use crate::dial::{self, ConnectError, Dial, Greeted, Leg};
-use crate::hello::Hello;
 use crate::service::Service;
-use crate::stub::deadline_after;
 use crate::tls::{Socket, into_tcp};
+use crate::wire::connection::ClientConnection;
+use crate::wire::hello::Hello;
 
 /// The maximum size of a request to a relay, and of its response.
 pub const MESSAGE_BYTES_MAX: usize = 1_024;

@@ -6,9 +6,9 @@ use quorate_protocol::rpc::registry::{RegistryClient, RegistryRequest, RegistryR
 use quorate_protocol::view::Directory;
 
 use super::*;
-use crate::accept::Listener;
-use crate::serve::serve_channel;
-use crate::stub::{unwrap_error, within};
+use crate::dial::stub::{unwrap_error, within};
+use crate::listen::accept::Listener;
+use crate::listen::serve::serve_channel;
 use quorate_protocol::ids::ClusterId;
 
 #[tokio::test]

@@ -15,14 +15,14 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
-#[cfg(feature = "server")]
-use crate::connection_limit::ConnectionSlot;
-use crate::frame::{self, FRAME_BYTES_MAX, FrameError};
-use crate::hello::Hello;
-#[cfg(feature = "server")]
-use crate::rate_limit::RateLimit;
 use crate::tls::Socket;
-use crate::trace_context::ConnectionTrace;
+#[cfg(feature = "server")]
+use crate::wire::connection_limit::ConnectionSlot;
+use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError};
+use crate::wire::hello::Hello;
+#[cfg(feature = "server")]
+use crate::wire::rate_limit::RateLimit;
+use crate::wire::trace_context::ConnectionTrace;
 use crate::wire::{Call, Reply, Wire};
 use quorate_protocol::since::with_protocol_version;
 
@@ -395,8 +395,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
-    use crate::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
     use crate::service::Service;
+    use crate::wire::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
     use quorate_protocol::access::Principal;
     use quorate_protocol::ids::ClusterId;
 

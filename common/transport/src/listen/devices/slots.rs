@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{Name, Principal};
 use tokio::sync::oneshot;
 
-use crate::port::AcceptError;
+use crate::listen::port::AcceptError;
 use crate::sync::Mutex;
 
 /// The maximum number of devices on one port that have not logged in yet.

@@ -1,7 +1,7 @@
 //! A port for devices: many slow clients, which may support only TLS 1.2 and may be idle for a long time.
 //!
 //! A microcontroller needs seconds for a TLS handshake, and a whole fleet reconnects at once after an outage. Unlike
-//! the other [ports](crate::port), this port therefore allows thousands of handshakes, for a long time each. Here a
+//! the other [ports](crate::listen::port), this port therefore allows thousands of handshakes, for a long time each. Here a
 //! *handshake* is everything from accepting the connection until the device has logged in.
 //!
 //! * `slots`: limits the handshakes and the connections, and chooses which one to evict.
@@ -28,9 +28,9 @@ pub use self::certificate::{CertificateFileError, CertificateFiles, PortCertific
 pub use self::slots::{CONNECTIONS_MAX, HANDSHAKES_MAX};
 use self::slots::{Slot, Slots, Source};
 use self::turns::Turns;
-use crate::connection::prepare;
-use crate::port::{AcceptError, PAUSE, REVOKED, refuse};
+use crate::listen::port::{AcceptError, PAUSE, REVOKED, refuse};
 use crate::tls::{self, Audience, Socket, Tls};
+use crate::wire::connection::prepare;
 
 /// The timeout for a device's TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Message;
 use crate::cluster::{Credentials, KnownCluster, Login};
-use crate::connection::{ClientConnection, prepare};
-use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
 use crate::service::Service;
 use crate::tls::{self, Socket};
-use crate::wrong_port;
+use crate::wire::connection::{ClientConnection, prepare};
+use crate::wire::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
+use crate::wire::wrong_port;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
 

@@ -23,11 +23,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::Message;
 use crate::cluster::Credentials;
 use crate::dial::Dial;
-use crate::hello::Hello;
-use crate::link::{Dialer, Link};
+use crate::dial::link::{Dialer, Link};
 use crate::relay::{Member, Target};
 use crate::service::Service;
 use crate::sync::{Mutex, essential};
+use crate::wire::hello::Hello;
 
 /// The minimum time between a response and the next identical query to the same process.
 pub const LOOKUP_PAUSE: Duration = Duration::from_millis(500);

@@ -22,9 +22,9 @@ use x509_cert::der::Decode as _;
 
 use super::Secured;
 use super::authority::{Authorities, Issuer, identify_device, public_key};
-use crate::port::REVOKED;
-use crate::record_stream::RecordStream;
+use crate::listen::port::REVOKED;
 use crate::sync::Mutex;
+use crate::tls::record_stream::RecordStream;
 use crate::tls::{self, Socket, Tls, is_open_to_others, provider};
 
 /// The PEM files of a port.

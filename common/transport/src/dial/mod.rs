@@ -1,0 +1,14 @@
+//! The client side of a connection.
+//!
+//! * `connect`: opens a connection, and logs in.
+//! * [`link`]: makes calls, and connects on demand.
+//! * [`stub`]: tarpc's typed clients over a link.
+//! * [`leader`]: calls to the registry's leader.
+
+mod connect;
+pub mod link;
+pub mod stub;
+pub mod leader;
+
+pub use connect::{ConnectError, Dial, Greeted, connect};
+pub(crate) use connect::{Leg, handshake, open};
