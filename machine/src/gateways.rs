@@ -9,7 +9,7 @@ use crate::layer::Assembly;
 
 pub(crate) fn start_http(
     address: &str,
-    (origins, mut hosts): (Vec<String>, Vec<String>),
+    origins: Vec<String>,
     cluster_name: Option<String>,
     assembly: &Assembly<'_>,
     cluster: KnownCluster,
@@ -17,16 +17,14 @@ pub(crate) fn start_http(
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
     process.say(&format!("the dashboard is at {address}, and the HTTP API is under /v1"));
-    // Also allow the machines' own host names, because the operator chose those too.
-    hosts.extend(assembly.servers.iter().filter_map(|at| quorate_http::parse_host(at).ok()));
     let config = quorate_http::Config {
         servers: assembly.servers.clone(),
-        node: assembly.node.address().to_owned(),
+        node: assembly.node.clone(),
+        relay: assembly.relay.clone(),
         cluster,
         extensions: assembly.added.extensions.clone(),
-        progress: process.progress(),
         origins,
-        hosts,
+        hosts: assembly.hosts.clone(),
         cluster_name,
     };
     let connect = assembly.connector();
@@ -48,17 +46,20 @@ pub(crate) fn start_etcd(
     node.add_status_hook(move |status| status.etcd_port = Some(number));
     let connect = assembly.connector();
     let extensions = assembly.added.extensions.clone();
+    let relay = assembly.relay.clone();
+    let hosts = assembly.hosts.clone();
     process.spawn("etcd", move || async move {
         let client = connect()?;
-        let measured = Arc::new((client.clone(), node.address().to_owned(), extensions));
+        let measured = Arc::new((client.clone(), node.clone(), relay, extensions));
         let metrics: quorate_etcd::Metrics = Box::new(move || {
             let measured = measured.clone();
             Box::pin(async move {
-                let (client, node, extensions) = &*measured;
-                quorate_http::scrape(client, node, extensions, Some(quorate_etcd::VERSION), false)
-                    .await
+                let (client, node, relay, extensions) = &*measured;
+                let sources =
+                    quorate_http::Sources { client, node, relay: relay.as_ref(), extensions };
+                quorate_http::scrape(sources, Some(quorate_etcd::VERSION), false).await
             })
         });
-        quorate_etcd::serve(port.into_listener()?, cluster, client, node, metrics).await
+        quorate_etcd::serve(port.into_listener()?, cluster, client, node, hosts, metrics).await
     })
 }

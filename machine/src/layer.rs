@@ -7,6 +7,7 @@ use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_http::Extension;
 use quorate_process::{Error, Process};
+use quorate_transport::relay::forward::Relay;
 use quorate_transport::{KnownCluster, OwnNode};
 
 /// An optional part of a machine, which runs beside its node or observer and uses the store as a client.
@@ -29,6 +30,9 @@ pub struct Assembly<'a> {
     /// The cluster and the credentials of this machine.
     pub cluster: KnownCluster,
     pub is_observer: bool,
+    /// The host names under which a browser may reach the ports without TLS.
+    pub hosts: Vec<String>,
+    pub(crate) relay: Option<Relay>,
     pub(crate) added: Additions,
 }
 

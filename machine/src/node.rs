@@ -21,7 +21,7 @@ pub struct NodeOptions {
     pub http: Option<String>,
     /// The origins of the web pages that may call the HTTP API, such as `https://app.example.com`.
     pub http_origins: Vec<String>,
-    /// The host names under which the HTTP API accepts changes without TLS, in lower case.
+    /// The host names under which the HTTP and etcd ports answer without TLS, in lower case.
     pub http_hosts: Vec<String>,
     /// The cluster name that the dashboard shows instead of the cluster id.
     pub cluster_name: Option<String>,
@@ -74,6 +74,10 @@ pub(crate) fn run(
 ) -> Result<(), Error> {
     let NodePlacement { is_observer, address, public_address, servers, data, relay } = placement;
     let cluster = KnownCluster::with_credentials(Credentials::machine(process.tls()));
+    // Also allow the machines' own host names, because the operator chose those too.
+    let own_names = servers.iter().chain([&address]).chain(&public_address);
+    let mut hosts = options.http_hosts;
+    hosts.extend(own_names.filter_map(|at| quorate_http::parse_host(at).ok()));
     let mut assembly = Assembly {
         process,
         // The gateways of an observer know only the observer itself.
@@ -81,14 +85,16 @@ pub(crate) fn run(
         node: OwnNode::new(address, process.progress()),
         cluster: cluster.clone(),
         is_observer,
+        hosts,
+        relay: relay.clone(),
         added: Additions::default(),
     };
     for layer in options.layers {
         layer.start(&mut assembly)?;
     }
     if let Some(address) = &options.http {
-        let allowed = (options.http_origins, options.http_hosts);
-        gateways::start_http(address, allowed, options.cluster_name, &assembly, cluster.clone())?;
+        let origins = options.http_origins;
+        gateways::start_http(address, origins, options.cluster_name, &assembly, cluster.clone())?;
     }
     if let Some(address) = &options.etcd {
         gateways::start_etcd(address, &assembly, cluster.clone())?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum, value_parser};
-use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
 
 use quorate_cli_common::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
 

@@ -147,10 +147,6 @@ settings! {
     /// `log_tail_bytes`.
     log_bytes_max: u64 = 4 << 30, Size(LOG_BYTES_MAX_MIN, 1 << 44);
 
-    /// The maximum number of requests per second on one client connection. Further requests are
-    /// delayed. `0` means no limit.
-    client_rate: u32 = 0, Count(0, 10_000_000);
-
     /// Allows failed nodes to be voted out until only one member remains. The cluster then stays
     /// available through more failures, but a write may be stored on only one disk, and is lost if
     /// that disk fails.

@@ -1,8 +1,7 @@
-//! The information that a process has about its cluster: the id, some settings, and the process's own credentials.
+//! The information that a process has about its cluster: the id, and the process's own credentials.
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::password::PasswordKey;
 use crate::service::Service;
@@ -80,7 +79,6 @@ pub struct KnownCluster(Arc<Inner>);
 struct Inner {
     id: Mutex<ClusterId>,
     credentials: Credentials,
-    client_rate: AtomicU32,
 }
 
 impl KnownCluster {
@@ -113,14 +111,8 @@ impl KnownCluster {
         &self.0.credentials
     }
 
-    /// Returns the maximum number of requests per second on one client connection. Zero means no limit.
-    pub(crate) fn client_rate(&self) -> u32 {
-        self.0.client_rate.load(Ordering::Relaxed)
-    }
-
-    /// Applies the rate limit and the revoked certificates of these settings.
+    /// Applies the revoked certificates of these settings.
     pub fn apply_settings(&self, settings: &Settings) {
-        self.0.client_rate.store(settings.client_rate, Ordering::Relaxed);
         if let Some(tls) = &self.0.credentials.tls {
             tls.revoke(&settings.revoked);
         }

@@ -81,28 +81,17 @@
 //!
 //! # Resource limits
 //!
+//! [`admission`] limits each user and each port. These limits apply to each connection:
+//!
 //! | resource | limit | behaviour at the limit |
 //! | --- | --- | --- |
 //! | a hello | [`HELLO_BYTES`](wire::hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](wire::hello::HELLO_TIMEOUT_MS) | the connection ends |
-//! | handshakes in progress | [`HANDSHAKES_MAX`](listen::port::HANDSHAKES_MAX) | the oldest is aborted |
-//! | relayed handshakes in progress at a target | [`RELAYED_HANDSHAKES_MAX`](relay::forward::RELAYED_HANDSHAKES_MAX) | the oldest handshake of the client address with the most handshakes is aborted |
-//! | connections of a relay | [`TARGET_CONNECTIONS_MAX`](relay::forward::TARGET_CONNECTIONS_MAX) to one target, [`connections_max`](relay::forward::connections_max) in all | the new one is refused |
-//! | a relay's handshakes with one target | [`TARGET_DIALS_MAX`](relay::forward::TARGET_DIALS_MAX) | further clients wait |
-//! | clients that wait for a relay's lookup | [`WAITING_MAX`](relay::forward::WAITING_MAX), for [`LOOKUP_TIMEOUT`](relay::forward::LOOKUP_TIMEOUT) | they are refused |
-//! | a relay's lookups | each query to each process once per [`LOOKUP_PAUSE`](relay::forward::LOOKUP_PAUSE); [`LOOKUPS_MAX`](relay::forward::LOOKUPS_MAX) for other shards | the last responses are used |
-//! | client connections | [`CLIENT_CONNECTIONS_MAX`](wire::connection_limit::CLIENT_CONNECTIONS_MAX) | a connection of the user with the most connections is closed; if that user owns the new connection and has no idle one, the new connection is refused as `Busy` |
-//! | unanswered requests of a user | [`USER_BYTES_MAX`](wire::connection_limit::USER_BYTES_MAX) | that user's connections are not read |
-//! | peer connections | [`PEER_CONNECTIONS_MAX`](wire::connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
-//! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](wire::connection_limit::SERVICE_BYTES_MAX) | the service reads only from connections that hold less than [`SHARE_BYTES`](wire::connection_limit::SHARE_BYTES) |
 //! | a frame | [`FRAME_BYTES_MAX`] | an incoming frame ends the connection; an outgoing frame fails its call |
 //! | the lists in a message | a limit for each, see [`list`](quorate_protocol::list) | as for a frame |
 //! | time to receive a frame | [`FRAME_MS_MAX`](wire::connection::FRAME_MS_MAX) | the connection ends |
 //! | unsent output | [`WRITE_BUFFER_BYTES`](wire::connection::WRITE_BUFFER_BYTES) and one frame | further messages wait |
 //! | time in which a peer reads nothing | [`WRITE_STALL_MS_MAX`](wire::connection::WRITE_STALL_MS_MAX) | the connection ends |
-//! | unanswered requests of a connection | [`IN_FLIGHT_MAX`], [`IN_FLIGHT_BYTES_MAX`](listen::serve::IN_FLIGHT_BYTES_MAX) | reading stops; the dialer queues its calls, as long as their callers wait |
-//! | requests per second of a client connection | the setting `client_rate` | further requests are read later |
-//! | responses that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](wire::connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long responses are replaced by an error |
-//! | responses that all unauthenticated clients have not read | the same | the connection with the most is closed |
+//! | unanswered requests of a connection | [`IN_FLIGHT_MAX`] | reading stops; the dialer queues its calls, as long as their callers wait |
 //! | a response | one for each request, of at most [`Traced::response_bytes_max`] | the connection ends |
 //! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | the call times out |
 //! | a dial | [`DIAL_TIMEOUT_MS`](dial::link::DIAL_TIMEOUT_MS) | the dial fails; the next dial waits up to [`REDIAL_MS_MAX`](dial::link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](dial::link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats and between servers |
@@ -146,7 +135,7 @@ pub use listen::accept::{Accepted, Listener, Users};
 #[cfg(feature = "server")]
 pub use listen::own_node::OwnNode;
 #[cfg(feature = "server")]
-pub use listen::port::{AcceptError, Port};
+pub use listen::port::AcceptError;
 #[cfg(feature = "server")]
 pub use listen::serve::{Responder, serve_channel};
 pub use service::Service;

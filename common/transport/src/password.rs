@@ -19,6 +19,8 @@ use quorate_protocol::ids::ClusterId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::admission::budget::PerKey;
+use crate::admission::owner::Source;
+use crate::admission::turns::Turns;
 use crate::sync::Mutex;
 
 /// The delay before the answer to a wrong password.
@@ -111,7 +113,7 @@ impl fmt::Debug for PasswordKey {
 
 /// Runs the expensive check of a password on another thread, one check at a time.
 ///
-/// Anyone who can reach a gateway can request a check. Client addresses therefore take turns, and so do the users
+/// Anyone who can reach a gateway can request a check. Source addresses therefore take turns, and so do the users
 /// within one address. An attacker who guesses passwords then delays only the logins of the same user from the same
 /// address. If a caller gives up while it waits, its check is never started.
 pub async fn in_turn<T: Send + 'static>(
@@ -119,23 +121,12 @@ pub async fn in_turn<T: Send + 'static>(
     from: Option<IpAddr>,
     check: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    type Queues<K> = LazyLock<PerKey<K, tokio::sync::Mutex<()>>>;
-    static OF_USER: Queues<(Option<IpAddr>, String)> = LazyLock::new(PerKey::default);
-    static OF_ADDRESS: Queues<Option<IpAddr>> = LazyLock::new(PerKey::default);
-    static OF_ALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _user = OF_USER.get((from, user.to_owned()), Default::default).lock_owned().await;
-    let _address = OF_ADDRESS.get(from, Default::default).lock_owned().await;
-    let turn = OF_ALL.lock().await;
-    let checked = tokio::task::spawn_blocking(move || {
-        // Hold the turn inside this task, because the task continues even if the caller gives up.
-        let _turn = turn;
-        check()
-    });
-    match checked.await {
-        Ok(result) => result,
-        // The runtime is shutting down.
-        Err(_) => std::future::pending().await,
-    }
+    type Queue = PerKey<(Option<Source>, String), tokio::sync::Mutex<()>>;
+    static OF_USER: LazyLock<Queue> = LazyLock::new(PerKey::default);
+    static OF_ALL: LazyLock<Turns<Option<Source>>> = LazyLock::new(|| Turns::new(1, 1));
+    let source = from.map(Source::of);
+    let _user = OF_USER.get((source, user.to_owned()), Default::default).lock_owned().await;
+    OF_ALL.run_blocking(source, check).await
 }
 
 /// The parameters of Argon2.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::PROTOCOL_VERSION;
-use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::admission::limits::{CLIENT_CONNECTIONS_MAX, limits};
 use quorate_transport::{
     CallError, ConnectError, Hello, KnownCluster, Link, Listener, Responder, Service, Traced,
     connect, serve_channel,
@@ -410,6 +410,24 @@ async fn idle_connections_lock_nobody_out() {
     unanswered.send(ProbeResponse::Probe(1));
     assert_eq!(within(waiting).await.unwrap(), Ok(1));
     running.abort();
+}
+
+#[tokio::test]
+async fn a_flood_from_one_address_evicts_no_handshake_of_another() {
+    let process = Process::start("127.0.0.1:0").await;
+    let mut slow = TcpStream::connect(&process.address).await.unwrap();
+    let began = std::time::Instant::now();
+    let mut idle = Vec::new();
+    for _ in 0..limits().native.handshakes + 10 {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
+        idle.push(socket.connect(process.address.parse().unwrap()).await.unwrap());
+    }
+    assert!(matches!(within(idle[0].read(&mut [0])).await, Ok(0) | Err(_)));
+    slow.write_all(&Hello::new(Service::Kv, ClusterId(1)).to_bytes()).await.unwrap();
+    let answer = slow.read_u8().await;
+    // On a slow machine, the handshake may have timed out.
+    assert!(answer.is_ok() || began.elapsed() > Duration::from_secs(3), "{answer:?}");
 }
 
 #[tokio::test]

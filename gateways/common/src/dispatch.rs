@@ -93,7 +93,7 @@ pub(super) struct Mailbox<Encoded> {
     live: BTreeMap<WatchId, Range>,
     /// The undelivered changes, in history order.
     letters: WatchChanges<Encoded>,
-    bytes: usize,
+    pub(super) bytes: usize,
     /// The memory budget of the subscriber's user.
     budget: Arc<Budget>,
     /// The budget reserved for the entries of `letters`. `shares` holds the reservations for the changes themselves.

@@ -1,4 +1,4 @@
-//! Code shared by the gateways: calls to the local node, logins, and the change feed.
+//! Code shared by the gateways: calls to the local node, logins, HTTP connections, and the change feed.
 //!
 //! The feed serves any number of watches with a single poll of its node.
 //!
@@ -20,16 +20,24 @@
 //! They learn of the move from their own polls, and end with `Compacted`.
 //!
 //! * `in_process`: the connection to the node of the same process.
-//! * `logins`: passwords, tokens and permissions.
+//! * `passwords`: checks passwords and tokens.
+//! * `ticket`: the credentials, the caller and the charge of one request.
+//! * `logins`: lets a request in.
+//! * [`web`]: serves an HTTP connection.
 //! * `dispatch`: the index and the mailboxes.
 //! * `subscriber`: the watches of one consumer.
 
 mod in_process;
+mod passwords;
+mod ticket;
 mod logins;
+pub mod web;
 mod dispatch;
 mod subscriber;
 
 pub use dispatch::{Feed, FeedItem, WatchId};
 pub use in_process::connect;
-pub use logins::{Logins, TOKEN_BYTES_MAX};
+pub use logins::{Arrival, LoginError, Logins};
+pub use passwords::{check_password, reject_password};
 pub use subscriber::{Delivery, Subscriber};
+pub use ticket::{Caller, Credentials, PAGE_BYTES, Ticket, answer_bytes};

@@ -1,149 +1,337 @@
-//! Authenticates the clients of a gateway, and checks their permissions.
+//! The way into the HTTP and etcd gateways: charges each request, and finds out on whose behalf it runs.
+//!
+//! A request with known credentials is charged to its user at once. Any other request is charged to its source address
+//! until the store has accepted the credentials. So a flood of failed logins through a proxy does not affect the
+//! proxy's other users. The cache only decides who is charged, and whether a body is read. The store checks each call
+//! again.
 
-use std::net::IpAddr;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_admin::Access;
-use quorate_client::router::{ReadOptions, Router};
-use quorate_client::{Error, Revision};
-use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Name, Password, Principal, Proof, User};
+use quorate_client::router::{Level, ReadOptions, Refused, Router};
+use quorate_client::{Error, ErrorKind};
+use quorate_protocol::access::{Denial, Name, Principal, User};
 use quorate_protocol::metrics::now_ms;
-use quorate_protocol::rpc::kv::{Level, PermissionsReply, Principals};
+use quorate_transport::OwnNode;
+use quorate_transport::admission::account::{Account, Urgency, accounts};
 use quorate_transport::admission::audit;
-use quorate_transport::dial::stub::within;
-use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
+use quorate_transport::admission::budget::PerKey;
+use quorate_transport::admission::owner::Source;
+use quorate_transport::admission::table::LoginCount;
+use quorate_transport::listen::port::Visitor;
+use quorate_transport::password::PasswordKey;
+use quorate_transport::sync::Mutex;
 
-/// The lifetime of a token. When a token expires, etcd clients log in again automatically.
-const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
+use crate::passwords::{self, ParsedToken};
+use crate::ticket::{Caller, Credentials, Ticket};
 
-/// The maximum length of a token: a name, two 20-digit numbers, three dots, and 64 bytes in Base64.
-pub const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
+/// The maximum number of cached callers. When the cache is full, it is cleared.
+const KNOWN_MAX: usize = 1 << 12;
 
-/// The authentication and permission checks of a gateway. The router must have a machine's permissions.
-#[derive(Clone, Copy, Debug)]
-pub struct Logins<'a>(&'a Router);
+/// The time after which a cached caller is checked with the store again.
+const CHECK_LASTS_MS: u64 = 1_000;
 
-impl<'a> Logins<'a> {
+/// The timeout of each read of the store.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason why a request is not let in.
+#[derive(Debug)]
+pub enum LoginError {
+    /// The account or the port has no room for the request.
+    Busy,
+    InvalidToken,
+    /// The store has denied the caller, or has not responded.
+    Store(Error),
+}
+
+impl From<Error> for LoginError {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum CacheKey {
+    Certificate(Principal),
+    Token(String),
+    Password(Source, String),
+}
+
+#[derive(Debug)]
+struct Known {
+    caller: Arc<Caller>,
+    password: Option<String>,
+    checked_ms: AtomicU64,
+}
+
+/// The logins of one gateway.
+#[derive(Debug)]
+pub struct Logins {
+    /// A client with the machine's permissions.
+    client: Router,
+    node: OwnNode,
+    known: Mutex<HashMap<CacheKey, Arc<Known>>>,
+    /// Lets parallel requests with the same password wait for one check.
+    checks: PerKey<(Source, String), tokio::sync::Mutex<()>>,
+}
+
+/// A request that has been charged, and whose caller may not be known yet.
+#[derive(Debug)]
+pub struct Arrival {
+    pub ticket: Arc<Ticket>,
+    pub credentials: Credentials,
+    known: Option<Arc<Known>>,
+}
+
+impl Logins {
     #[must_use]
-    pub fn new(router: &'a Router) -> Self {
-        Self(router)
+    pub fn new(client: Router, node: OwnNode) -> Self {
+        Self { client, node, known: Mutex::default(), checks: PerKey::default() }
     }
 
-    /// Fails unless the store accepts this client as an administrator.
-    pub async fn check_administrator(self, options: ReadOptions) -> Result<(), Error> {
-        // Reject observers first. An observer can read everything that an administrator can, so it would pass the
-        // store's check below.
-        if self.0.acts_for() == Some(Principal::Observer) {
-            let denial = Denial::Observer { what: "do what only root may".to_owned() };
-            // No node sees this request, so the gateway must log the refusal.
-            audit::refusal(&Principal::Observer, format_args!("denied: {}", denial.brief()));
-            return Err(Error::Refused(denial.into()));
-        }
-        Access::new(self.0).is_on(options).await.map(drop)
-    }
-
-    /// Verifies a password sent from the address `from`. On success, returns the principal, the user's record and the
-    /// password's key.
-    pub async fn log_in(
-        self,
-        (name, password): (&str, &str),
-        from: IpAddr,
-        options: ReadOptions,
-    ) -> Result<Option<(Principal, User, PasswordKey)>, Error> {
-        let name = name.parse::<Name>().ok();
-        if let Some(name) = &name
-            && let Some(user) = Access::new(self.0).user(name, options).await?
-            && let Some(stored) = user.password
-        {
-            let key =
-                PasswordKey::derive_in_turn(stored.salt, name.as_str(), password, Some(from)).await;
-            if let Some(who) = key.log_in(name.clone(), &user) {
-                return Ok(Some((who, user, key)));
+    /// Charges a request of this size. Returns `None` if it must be refused.
+    pub(crate) fn admit(
+        &self,
+        visitor: &Arc<Visitor>,
+        credentials: Credentials,
+        (bytes, urgency): (usize, Urgency),
+    ) -> Option<Arrival> {
+        let known = self.find(visitor, &credentials);
+        let charge = |account| Ticket::charge(visitor, account, bytes, urgency);
+        let ticket = match known.as_ref().and_then(|it| charge(it.caller.account.clone())) {
+            Some(ticket) => ticket,
+            // While access control is off, all clients are one caller. Its other requests must not fail a health check.
+            None if known.is_none() || urgency == Urgency::Urgent => {
+                charge(source_account(visitor))?
             }
-        }
-        Self::reject(name.as_ref(), from).await;
-        Ok(None)
+            None => return None,
+        };
+        Some(Arrival { ticket, credentials, known })
     }
 
-    /// Writes a wrong password to the audit log, and delays the response. `name` is `None` if the client sent an
-    /// invalid user name.
-    pub async fn reject(name: Option<&Name>, from: IpAddr) {
-        let name = name.map_or("with an invalid name", Name::as_str);
-        audit::refusal(
-            &Principal::Unauthenticated,
-            format_args!("rejected a login from {from}: wrong password for user {name}"),
-        );
-        tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
+    /// Authenticates a request, checks that the store accepts its caller, and charges it to that caller.
+    pub async fn log_in(&self, arrival: &Arrival) -> Result<Arc<Caller>, LoginError> {
+        let visitor = &arrival.ticket.visitor;
+        let (caller, is_new) = match &arrival.known {
+            Some(known) if self.still_holds(known, arrival).await => (known.caller.clone(), false),
+            // Box the future, so that it does not enlarge the future of every request.
+            _ => (Box::pin(self.authenticate(arrival)).await?, true),
+        };
+        if !arrival.ticket.move_to(&caller.account) {
+            return Err(LoginError::Busy);
+        }
+        let count = visitor.slot.log_in(&caller.who).map_err(|_| LoginError::Busy)?;
+        if is_new || count == LoginCount::First {
+            let means = arrival.credentials.means();
+            audit::login(&visitor.origin, &caller.who, format_args!("logged in with {means}"));
+        }
+        Ok(caller)
     }
 
     /// Exchanges a password for a token, and returns the token with its expiry time. Every machine can verify the
     /// token. Changing the password invalidates it.
     pub async fn issue_token(
-        self,
-        login @ (name, _): (&str, &str),
-        from: IpAddr,
-        options: ReadOptions,
-    ) -> Result<Option<(String, u64)>, Error> {
-        let Some((_, user, key)) = self.log_in(login, from, options).await? else {
-            return Ok(None);
+        &self,
+        visitor: &Visitor,
+        (name, password): (&str, &str),
+    ) -> Result<(String, u64), LoginError> {
+        let name = name.parse::<Name>().ok();
+        let account = source_account(visitor);
+        let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
+        let found = self.check_password(visitor, name.as_ref(), password).await?;
+        drop(waiting);
+        let Some((who, user, key)) = found else {
+            return Err(reject(visitor, name.as_ref()).await);
         };
-        let until_ms = now_ms() + TOKEN_LASTS_MS;
-        let claim = format!("{name}.{}.{until_ms}", user.password_set_at);
-        Ok(Some((format!("{claim}.{}", BASE64.encode(key.sign(&claim))), until_ms)))
+        audit::login(&visitor.origin, &who, "was issued a token");
+        Ok(passwords::sign_token(&name.expect("it has a user"), &user, &key))
+    }
+
+    /// Returns whether access control is on.
+    pub async fn is_on(&self) -> Result<bool, Error> {
+        self.read(|options| Access::new(&self.client).is_on(options)).await
+    }
+
+    fn find(&self, visitor: &Visitor, credentials: &Credentials) -> Option<Arc<Known>> {
+        let key = cache_key(visitor, credentials);
+        let mut all = self.known.lock();
+        let known = all.get(&key)?;
+        if let Credentials::Password { password, .. } = credentials
+            && known.password.as_ref() != Some(password)
+        {
+            // Otherwise the cache would let an attacker test passwords without the cost of hashing them.
+            all.remove(&key);
+            return None;
+        }
+        (!known.caller.login_time_left().is_zero()).then(|| known.clone())
+    }
+
+    async fn still_holds(&self, known: &Known, arrival: &Arrival) -> bool {
+        let now = now_ms();
+        if now.abs_diff(known.checked_ms.load(Ordering::Relaxed)) <= CHECK_LASTS_MS {
+            return true;
+        }
+        known.checked_ms.store(now, Ordering::Relaxed);
+        let holds = Box::pin(self.check_with_store(&known.caller)).await.is_ok();
+        if !holds {
+            self.known.lock().remove(&cache_key(&arrival.ticket.visitor, &arrival.credentials));
+        }
+        holds
+    }
+
+    async fn authenticate(&self, arrival: &Arrival) -> Result<Arc<Caller>, LoginError> {
+        let visitor = &*arrival.ticket.visitor;
+        let of_certificate = (visitor.principal.clone(), u64::MAX);
+        let login = match &arrival.credentials {
+            Credentials::Certificate => of_certificate,
+            Credentials::Token(token) => match self.user_of_token(token).await? {
+                Some(login) => login,
+                // Clients keep sending their old token after access control is turned off.
+                None if !self.is_on().await? => {
+                    return Ok(Arc::new(Caller::new(of_certificate, &self.client, visitor)));
+                }
+                None => {
+                    let why = "rejected a login: the token is forged or no longer valid";
+                    audit::refusal(&visitor.origin, &Principal::Unauthenticated, why);
+                    return Err(LoginError::InvalidToken);
+                }
+            },
+            Credentials::Password { name, password } => {
+                return self.authenticate_password(arrival, name, password).await;
+            }
+        };
+        self.accept(login, arrival).await
+    }
+
+    async fn authenticate_password(
+        &self,
+        arrival: &Arrival,
+        text: &str,
+        password: &str,
+    ) -> Result<Arc<Caller>, LoginError> {
+        let visitor = &*arrival.ticket.visitor;
+        let name = text.parse::<Name>().ok();
+        let account = source_account(visitor);
+        let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
+        let queue = (Source::of(visitor.origin.ip()), text.to_owned());
+        let turn = self.checks.get(queue, Default::default).lock_owned().await;
+        if let Some(known) = self.find(visitor, &arrival.credentials) {
+            return Ok(known.caller.clone());
+        }
+        if let Some((who, ..)) = self.check_password(visitor, name.as_ref(), password).await? {
+            return self.accept((who, u64::MAX), arrival).await;
+        }
+        drop((waiting, turn));
+        Err(reject(visitor, name.as_ref()).await)
+    }
+
+    /// Caches a caller, if the store accepts it.
+    async fn accept(
+        &self,
+        login: (Principal, u64),
+        arrival: &Arrival,
+    ) -> Result<Arc<Caller>, LoginError> {
+        let visitor = &arrival.ticket.visitor;
+        let caller = Arc::new(Caller::new(login, &self.client, visitor));
+        // If no node responds, the request continues and fails with the same error. Nothing is known about its caller.
+        if self.check_with_store(&caller).await? == Verdict::Unknown {
+            return Ok(caller);
+        }
+        let password = match &arrival.credentials {
+            Credentials::Password { password, .. } => Some(password.clone()),
+            Credentials::Certificate | Credentials::Token(_) => None,
+        };
+        let known = Known { caller: caller.clone(), password, checked_ms: now_ms().into() };
+        let mut all = self.known.lock();
+        if all.len() >= KNOWN_MAX {
+            all.clear();
+        }
+        all.insert(cache_key(visitor, &arrival.credentials), Arc::new(known));
+        Ok(caller)
+    }
+
+    /// Fails if the store denies the caller all access.
+    async fn check_with_store(&self, caller: &Caller) -> Result<Verdict, Error> {
+        let check = |options| Access::new(&caller.client).check_login(options);
+        let is_denied =
+            |it: &Result<(), Error>| matches!(it, Err(Error::Refused(Refused::Denied(_))));
+        let mut checked =
+            check(ReadOptions::default().timeout(READ_TIMEOUT).level(Level::Weak)).await;
+        // The node that served the weak read may not know a new user yet.
+        if is_denied(&checked) && caller.who.name().is_some() {
+            checked = self.read(check).await;
+        }
+        match checked {
+            Ok(()) => Ok(Verdict::Accepted),
+            _ if is_denied(&checked) => checked.map(|()| Verdict::Accepted),
+            Err(_) => Ok(Verdict::Unknown),
+        }
+    }
+
+    async fn check_password(
+        &self,
+        visitor: &Visitor,
+        name: Option<&Name>,
+        password: &str,
+    ) -> Result<Option<(Principal, User, PasswordKey)>, Error> {
+        let Some(name) = name else { return Ok(None) };
+        let Some(user) = self.user(name).await? else { return Ok(None) };
+        let found = passwords::check_password(name, &user, password, &visitor.origin).await;
+        Ok(found.map(|(who, key)| (who, user, key)))
     }
 
     /// Returns the token's user and expiry time, or `None` if the token is not valid.
-    pub async fn user_of_token(
-        self,
-        token: &str,
-        options: ReadOptions,
-    ) -> Result<Option<(Principal, u64)>, Error> {
-        let Some(ParsedLogin { claim, name, set_at, until_ms, signature }) =
-            ParsedLogin::parse(token)
-        else {
-            return Ok(None);
-        };
-        let user = Access::new(self.0).user(&name, options).await?;
-        let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);
-        let is_valid =
-            user.and_then(|user| user.password).is_some_and(is_signed) && now_ms() < until_ms;
-        Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
+    async fn user_of_token(&self, token: &str) -> Result<Option<(Principal, u64)>, Error> {
+        let Some(token) = ParsedToken::parse(token) else { return Ok(None) };
+        Ok(self.user(&token.name).await?.and_then(|user| token.verify(&user)))
     }
 
-    /// Returns the permissions of the given users, according to the state of the gateway's node.
-    pub async fn permissions(
-        self,
-        of: Vec<Principal>,
-        timeout: Duration,
-    ) -> Result<PermissionsReply, Error> {
-        let node = self.0.calls(Level::Weak);
-        node.permissions(within(timeout), Principals(of)).await?.map_err(Error::Refused)
+    async fn user(&self, name: &Name) -> Result<Option<User>, Error> {
+        self.read(|options| Access::new(&self.client).user(name, options)).await
+    }
+
+    /// Runs `read` linearizably, so that a new password works immediately. During an outage, falls back to a weak read,
+    /// so that the status and weak reads still work. The store refuses an old password in either case.
+    async fn read<T, Read: Future<Output = Result<T, Error>>>(
+        &self,
+        read: impl Fn(ReadOptions) -> Read,
+    ) -> Result<T, Error> {
+        let options = ReadOptions::default().timeout(READ_TIMEOUT);
+        if self.node.with_standing(|it| it.is_current || !it.has_caught_up) {
+            match read(options).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => {}
+                outcome => return outcome,
+            }
+        }
+        read(options.level(Level::Weak)).await
     }
 }
 
-/// A parsed token of the form `NAME.SET_AT.UNTIL_MS.SIGNATURE`.
-struct ParsedLogin<'a> {
-    /// The signed part of the token: everything before the last dot.
-    claim: &'a str,
-    name: Name,
-    /// The revision at which the password was set.
-    set_at: Revision,
-    until_ms: u64,
-    signature: Vec<u8>,
+#[derive(PartialEq, Eq)]
+enum Verdict {
+    Accepted,
+    /// No node has responded.
+    Unknown,
 }
 
-impl<'a> ParsedLogin<'a> {
-    fn parse(token: &'a str) -> Option<Self> {
-        let (claim, signature) = token.rsplit_once('.')?;
-        let mut parts = claim.split('.');
-        Some(Self {
-            claim,
-            name: parts.next()?.parse().ok()?,
-            set_at: parts.next()?.parse().ok()?,
-            until_ms: parts.next()?.parse().ok()?,
-            signature: BASE64.decode(signature).ok()?,
-        })
+fn cache_key(visitor: &Visitor, credentials: &Credentials) -> CacheKey {
+    match credentials {
+        Credentials::Certificate => CacheKey::Certificate(visitor.principal.clone()),
+        Credentials::Token(token) => CacheKey::Token(token.clone()),
+        Credentials::Password { name, .. } => {
+            CacheKey::Password(Source::of(visitor.origin.ip()), name.clone())
+        }
     }
+}
+
+fn source_account(visitor: &Visitor) -> Arc<Account> {
+    accounts().of(&Principal::Unauthenticated, visitor.origin.ip())
+}
+
+async fn reject(visitor: &Visitor, name: Option<&Name>) -> LoginError {
+    passwords::reject_password(name, &visitor.origin).await;
+    Error::Refused(Denial::WrongPassword.into()).into()
 }

@@ -9,12 +9,13 @@ use quorate_protocol::command::{
     CommandError, Get, OPERATIONS_MAX, Operation, Range, Txn, WatchPosition,
 };
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::kv::{Level, Refused, Watch, WatchReply};
+use quorate_protocol::rpc::kv::{Level, Watch, WatchReply};
 use quorate_protocol::shard::{Tenure, is_in_no_map};
 use quorate_transport::admission::budget::{Budget, Held};
 use tokio::sync::Notify;
 
 use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchChanges, WatchId};
+use crate::ticket::PAGE_BYTES;
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router, poll_reply};
 
@@ -167,6 +168,13 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if self.lagging.is_empty() {
             self.wake.notified().await;
         }
+    }
+
+    /// Returns the approximate size of the changes that [`take`](Self::take) would return now.
+    #[must_use]
+    pub fn pending_bytes(&self) -> usize {
+        let of_history = if self.lagging.is_empty() { 0 } else { PAGE_BYTES };
+        of_history + self.feed.lock().mailbox(self.mailbox).bytes
     }
 
     /// Returns the next changes, if any. Not cancel safe.
@@ -327,10 +335,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
             }
         } else {
             // Do not count the values, because the history already holds them in memory.
-            let Some(_held) = self.budget.try_hold(rest.len() * size_of::<FeedItem<Encoded>>())
-            else {
-                return Some(self.end(id, Error::Refused(Refused::Busy)));
-            };
+            let _held = self.budget.hold(rest.len() * size_of::<FeedItem<Encoded>>());
             self.partial = Some(Partial { position: up_to, changes: rest, _held });
         }
         // Cap the reservation, so that one huge revision leaves enough budget for the responses built from it.

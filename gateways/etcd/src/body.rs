@@ -1,18 +1,18 @@
 //! Reads the messages in a request body, and accounts for their memory while they arrive.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use quorate_transport::admission::budget::Held;
+use quorate_gateway::Ticket;
 
 use crate::frame::PREFIX_BYTES;
 use crate::status::{Code, Status, bad_request};
 use crate::{errors, gateway};
-
-/// The fixed number of bytes that each call counts against its user's budget, in addition to its messages.
-pub(crate) const CALL_BYTES: usize = 8 << 10;
 
 /// Reads the messages in the body of a request.
 pub(crate) struct Frames {
@@ -22,8 +22,9 @@ pub(crate) struct Frames {
     /// The bytes that have been received but not yet returned as messages.
     bytes: BytesMut,
     message_bytes_max: usize,
-    /// The call's reservation in its user's budget.
-    held: Option<Held>,
+    ticket: Arc<Ticket>,
+    /// The size of the messages that have been returned, and still wait in a queue.
+    pub(crate) queued_bytes: Option<Arc<AtomicUsize>>,
 }
 
 impl Frames {
@@ -31,9 +32,9 @@ impl Frames {
         body: Incoming,
         json: Option<MethodDescriptor>,
         message_bytes_max: usize,
-        held: Option<Held>,
+        ticket: Arc<Ticket>,
     ) -> Self {
-        Self { body, json, bytes: BytesMut::new(), message_bytes_max, held }
+        Self { body, json, bytes: BytesMut::new(), message_bytes_max, ticket, queued_bytes: None }
     }
 
     /// Returns the next message, or `None` at the end of the body.
@@ -82,7 +83,8 @@ impl Frames {
         let Some(frame) = self.body.frame().await else { return Ok(false) };
         let frame = frame.map_err(|why| Status::new(Code::Unknown, why.to_string()))?;
         if let Ok(data) = frame.into_data() {
-            self.hold(self.bytes.len() + data.len())?;
+            let queued = self.queued_bytes.as_ref().map_or(0, |it| it.load(Ordering::Relaxed));
+            self.hold(queued + self.bytes.len() + data.len())?;
             if self.bytes.is_empty() {
                 // Avoids a copy: most requests arrive in one piece.
                 self.bytes = data.into();
@@ -93,15 +95,9 @@ impl Frames {
         Ok(true)
     }
 
-    /// Grows the call's reservation in the user's budget to cover `bytes` bytes of messages.
-    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        let fits = self.held.as_mut().is_none_or(|held| held.grow_to(CALL_BYTES + bytes));
-        if fits { Ok(()) } else { Err(errors::too_many_requests()) }
-    }
-
-    /// Drops the unread part of the body, and returns the budget reservation.
-    pub(crate) fn into_held(self) -> Option<Held> {
-        self.held
+    /// Charges the call for `bytes` bytes of messages.
+    pub(crate) fn hold(&self, bytes: usize) -> Result<(), Status> {
+        if self.ticket.hold_body(bytes) { Ok(()) } else { Err(errors::too_many_requests()) }
     }
 }
 

@@ -1,30 +1,24 @@
 //! An authenticated caller, on whose behalf the etcd methods call the store.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_client::router::Router;
-use quorate_gateway::Feed;
-use quorate_protocol::access::{Name, Principal};
+use quorate_gateway::{Caller, Feed, Logins, Ticket};
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_transport::KnownCluster;
-use quorate_transport::OwnNode;
-use quorate_transport::admission::budget::{Budget, PerKey};
+use quorate_transport::admission::audit::{self, Origin};
+use quorate_transport::admission::budget::Held;
 use quorate_transport::sync::Mutex;
-use tokio::sync::Semaphore;
+use quorate_transport::{KnownCluster, OwnNode};
 use tokio::time::timeout;
 
 use crate::status::Status;
-use crate::{convert, errors, pb};
+use crate::{TIMEOUT, convert, errors, pb};
 
 /// The grace period after the leader is lost, before streams that require a leader are closed. Closing a stream is
 /// expensive, because its client must then list all keys again.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(2);
-
-/// The maximum memory that one user's calls can hold on this machine. This covers incoming requests, and responses that
-/// the client has not read yet. Calls that exceed the limit fail.
-const USER_BYTES_MAX: usize = 64 << 20;
 
 /// The state of this machine that the etcd methods share.
 #[derive(Debug)]
@@ -37,11 +31,9 @@ pub(crate) struct Machine {
     /// The port on which this machine serves the etcd API.
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
-    /// One permit for each long list that is being sorted.
-    pub(crate) long_lists: Semaphore,
-    /// Limits each user to one long list at a time. The permit is held until the list has been sent.
-    pub(crate) long_list_of: PerKey<Option<Name>, Semaphore>,
-    pub(crate) budgets: PerKey<Option<Name>, Budget>,
+    pub(crate) logins: Logins,
+    /// The gateway itself, with a machine's permissions.
+    pub(crate) gateway: Arc<Caller>,
 }
 
 /// The two cached encodings of a change as a watch response field: without the previous value, and with it.
@@ -78,24 +70,50 @@ impl Machine {
     }
 }
 
+/// The caller of one call.
 #[derive(Debug)]
-pub(crate) struct Caller {
-    pub(crate) who: Principal,
-    /// A client with the permissions of `who`. The store checks them on each request; the gateway makes no permission
-    /// decisions.
-    pub(crate) client: Router,
-    pub(crate) budget: Arc<Budget>,
+pub(crate) struct EtcdCaller {
+    caller: Arc<Caller>,
     pub(crate) machine: Arc<Machine>,
+    /// `None` for the gateway's own work.
+    pub(crate) ticket: Option<Arc<Ticket>>,
 }
 
-impl Caller {
-    /// Creates a caller for `who`. `client` is the machine's own client.
-    pub(crate) fn new(who: Principal, client: &Router, machine: Arc<Machine>) -> Arc<Self> {
-        let budget = match who.is_limited() {
-            true => machine.budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)),
-            false => Arc::new(Budget::new(usize::MAX)),
-        };
-        Arc::new(Self { client: client.on_behalf_of(who.clone()), who, budget, machine })
+impl Deref for EtcdCaller {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.caller
+    }
+}
+
+impl EtcdCaller {
+    pub(crate) fn new(
+        caller: Arc<Caller>,
+        machine: Arc<Machine>,
+        ticket: Option<Arc<Ticket>>,
+    ) -> Arc<Self> {
+        Arc::new(Self { caller, machine, ticket })
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        self.ticket.as_ref().map(|ticket| ticket.visitor.origin).unwrap_or_default()
+    }
+
+    /// Writes a call's error to the audit log, if the store has denied the call.
+    pub(crate) fn audit(&self, status: &Status) {
+        if let Some(denial) = &status.denial {
+            audit::refusal(&self.origin(), &self.who, format_args!("denied: {}", denial.brief()));
+        }
+    }
+
+    /// Waits until the caller's account has room for a response of up to this size.
+    pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<Held, Status> {
+        if let Some(room) = self.account.try_reserve_response(bytes) {
+            return Ok(room);
+        }
+        let reserving = Box::pin(timeout(TIMEOUT, self.account.reserve_response(bytes)));
+        reserving.await.map_err(|_| errors::too_many_requests())
     }
 
     /// Returns the cluster id, truncated to etcd's 64 bits.

@@ -1,7 +1,6 @@
 //! etcd's cluster membership and maintenance methods.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +16,7 @@ use quorate_transport::listen::own_node::Standing;
 use ring::digest::{Context, SHA256};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::auth::Auth;
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::convert::{signed, unsigned};
 use crate::kv::read_options;
 use crate::status::{Code, Status};
@@ -31,7 +29,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The page size of a snapshot. A snapshot is padded to a whole number of pages before its checksum is appended.
 const PAGE_BYTES: usize = 512;
 
-impl Caller {
+impl EtcdCaller {
     /// A hash of all keys at a revision.
     async fn hash_at(&self, at: Revision) -> Result<u32, Status> {
         let get = Get { at: Some(at), ..Get::of(Range::all()) };
@@ -103,7 +101,7 @@ impl Caller {
 }
 
 pub(crate) async fn list(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
     Access::new(&caller.client)
@@ -115,10 +113,10 @@ pub(crate) async fn list(
 
 /// Transfers the coordinator role to a member. Any machine accepts this request.
 pub(crate) async fn move_leader(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Status> {
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let to = u32::try_from(request.target_id).map(NodeId).map_err(|_| errors::bad_transferee())?;
     let mut standing = caller.machine.node.standing();
     let view = standing.borrow().view.clone().ok_or_else(errors::no_majority)?;
@@ -141,10 +139,10 @@ pub(crate) async fn move_leader(
 }
 
 pub(crate) async fn remove(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     pb::MemberRemoveRequest { id }: pb::MemberRemoveRequest,
 ) -> Result<pb::MemberRemoveResponse, Status> {
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let node = u32::try_from(id).map(NodeId).map_err(|_| errors::member_not_found())?;
     let status = Operator::new(&caller.client).status(TIMEOUT).await.server;
     let (_, status) = status.map_err(|_| errors::timed_out())?;
@@ -172,21 +170,21 @@ pub(crate) async fn remove(
 }
 
 pub(crate) async fn add(
-    _: Arc<Caller>,
+    _: Arc<EtcdCaller>,
     _: pb::MemberAddRequest,
 ) -> Result<pb::MemberAddResponse, Status> {
     Err(not_needed("not supported: start the new machine, then run `quorate machine add`"))
 }
 
 pub(crate) async fn update(
-    _: Arc<Caller>,
+    _: Arc<EtcdCaller>,
     _: pb::MemberUpdateRequest,
 ) -> Result<pb::MemberUpdateResponse, Status> {
     Err(not_needed("not supported: a machine reports its new address automatically"))
 }
 
 pub(crate) async fn promote(
-    _: Arc<Caller>,
+    _: Arc<EtcdCaller>,
     _: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
     Err(not_needed("not supported: a learner is promoted automatically when it has caught up"))
@@ -200,7 +198,7 @@ fn not_needed(what: &str) -> Status {
 /// Handles alarm requests. The only alarm reports a full store, and it clears automatically when space is available
 /// again.
 pub(crate) async fn alarm(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
     if request.action() == pb::alarm_request::AlarmAction::Activate {
@@ -223,11 +221,9 @@ const START_WAIT: Duration = Duration::from_secs(2);
 /// must catch up before it responds, because otherwise it could report an older revision than it did before the
 /// restart.
 pub(crate) async fn status(
-    auth: Arc<Auth>,
-    _: IpAddr,
+    gateway: Arc<EtcdCaller>,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
-    let gateway = &auth.gateway;
     gateway.machine.check_caught_up(START_WAIT).await?;
     let node = gateway.own_status().await?;
     let view = node.view.as_ref().filter(|_| gateway.machine.has_leader());
@@ -254,27 +250,27 @@ pub(crate) async fn status(
 
 /// Handles `Defragment` by doing nothing, because Quorate keeps its state in memory.
 pub(crate) async fn defragment(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: caller.plain_header() })
 }
 
 pub(crate) async fn hash(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::HashRequest,
 ) -> Result<pb::HashResponse, Status> {
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let (newest, header) = caller.newest().await?;
     let hash = caller.hash_at(newest).await?;
     Ok(pb::HashResponse { header: Some(header), hash })
 }
 
 pub(crate) async fn hash_kv(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::HashKvRequest,
 ) -> Result<pb::HashKvResponse, Status> {
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let (newest, header) = caller.newest().await?;
     let wanted = Revision(unsigned(request.revision));
     let at = if wanted == Revision(0) { newest } else { wanted };
@@ -288,11 +284,11 @@ pub(crate) async fn hash_kv(
 
 /// Streams a backup for `quorate restore`, in the format that `etcdctl snapshot save` expects.
 pub(crate) async fn snapshot(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: Requests<pb::SnapshotRequest>,
     replies: Replies<pb::SnapshotResponse>,
 ) -> Result<(), Status> {
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let header = caller.plain_header();
     // The size is not known in advance, so `remaining_bytes` only indicates whether more data follows.
     let part = |blob: Vec<u8>, is_last: bool| pb::SnapshotResponse {

@@ -4,6 +4,7 @@ use quorate_admin::OperatorError;
 use quorate_client::Error;
 use quorate_client::router::command::CommandError;
 use quorate_client::router::{Denial, Refused};
+use quorate_gateway::LoginError;
 use quorate_protocol::access::AccessError;
 
 use crate::status::{Code, Status};
@@ -55,8 +56,6 @@ errors! {
     not_leader: Unknown, "election: not leader";
     no_leader: Unknown, "election: no leader";
     too_many_requests: ResourceExhausted, "etcdserver: too many requests";
-    unread: Unavailable, "etcdserver: a response was dropped, because this user has too many \
-        unread responses; the change may have been applied";
     timed_out: Unavailable, "etcdserver: request timed out";
 }
 
@@ -65,14 +64,32 @@ pub(crate) fn of(error: Error) -> Status {
     match error {
         Error::Failed(failure) => of_failure(&failure),
         Error::Compacted { .. } => compacted(),
-        Error::Refused(Refused::Denied(Denial::NoLogin)) => no_user(),
-        Error::Refused(Refused::Denied(Denial::LoginEnded { .. })) => bad_token(),
-        Error::Refused(Refused::Denied(_)) => denied(),
+        Error::Refused(Refused::Denied(denial)) => of_denial(denial),
         Error::Refused(Refused::Full { .. }) => no_space(),
         Error::Refused(Refused::InvalidValue { is_too_large: true, .. }) => too_large(),
         Error::Refused(refused) => Status::new(Code::InvalidArgument, refused.to_string()),
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. } => timed_out(),
         error => Status::new(Code::Internal, error.to_string()),
+    }
+}
+
+fn of_denial(denial: impl Into<Box<Denial>>) -> Status {
+    let denial = denial.into();
+    let status = match *denial {
+        // The login has written this one to the audit log.
+        Denial::WrongPassword => return bad_password(),
+        Denial::NoLogin => no_user(),
+        Denial::LoginEnded { .. } => bad_token(),
+        _ => denied(),
+    };
+    Status { denial: Some(denial), ..status }
+}
+
+pub(crate) fn of_login(error: LoginError) -> Status {
+    match error {
+        LoginError::Busy => too_many_requests(),
+        LoginError::InvalidToken => bad_token(),
+        LoginError::Store(error) => of(error),
     }
 }
 

@@ -12,13 +12,15 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 /// The maximum message size that gRPC libraries accept.
 pub(crate) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
+pub(crate) type Pieces = BoxStream<'static, Result<Bytes, Status>>;
+
 /// A response, with its prefix.
 pub(crate) enum Framed {
     Whole(Bytes),
     /// A message of `bytes` bytes, sent in pieces. Each piece is produced when the client is ready to receive it.
     Pieces {
         bytes: usize,
-        pieces: BoxStream<'static, Result<Bytes, Status>>,
+        pieces: Pieces,
     },
 }
 

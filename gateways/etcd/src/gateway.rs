@@ -56,7 +56,7 @@ pub(crate) fn encode(method: &MethodDescriptor, answer: &[u8]) -> Result<Bytes, 
 
 /// The line that ends a stream with an error.
 pub(crate) fn error_line(status: &Status) -> Bytes {
-    let Status { code, message } = status;
+    let Status { code, message, .. } = status;
     let http_code = http_code(*code).as_u16();
     let why = json!({ "grpc_code": *code as u16, "http_code": http_code, "message": message });
     format!("{}\n", json!({ "error": why })).into()

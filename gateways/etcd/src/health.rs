@@ -6,7 +6,7 @@ use hyper::{StatusCode, Uri};
 use quorate_client::router::command::Txn;
 use serde_json::json;
 
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::response::{HttpResponse, json_response, text_response};
 
 /// The timeout of the read that a health check performs.
@@ -18,7 +18,7 @@ pub(crate) fn is_probe(path: &str) -> bool {
     path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
 }
 
-pub(crate) async fn probe(gateway: &Caller, uri: &Uri) -> HttpResponse {
+pub(crate) async fn probe(gateway: &EtcdCaller, uri: &Uri) -> HttpResponse {
     let has =
         |parameter| uri.query().is_some_and(|query| query.split('&').any(|it| it == parameter));
     let checked = match uri.path() {
@@ -45,14 +45,14 @@ pub(crate) async fn probe(gateway: &Caller, uri: &Uri) -> HttpResponse {
     text_response(code, checked.err().unwrap_or_else(|| "ok".to_owned()) + "\n")
 }
 
-async fn health(gateway: &Caller, serializable: bool, may_be_full: bool) -> Result<(), String> {
+async fn health(gateway: &EtcdCaller, serializable: bool, may_be_full: bool) -> Result<(), String> {
     read(gateway, serializable).await?;
     let status = gateway.own_status().await.map_err(|status| status.message)?;
     if status.is_full() && !may_be_full { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
 }
 
 /// Performs a read in the same way as a client's call.
-async fn read(gateway: &Caller, serializable: bool) -> Result<(), String> {
+async fn read(gateway: &EtcdCaller, serializable: bool) -> Result<(), String> {
     if !serializable && !gateway.machine.has_leader() {
         return Err("RAFT NO LEADER".to_owned());
     }

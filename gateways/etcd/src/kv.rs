@@ -7,23 +7,24 @@ use quorate_client::router::command::{
 };
 use quorate_client::router::{ChangeOptions, Level, ReadOptions};
 use quorate_client::{Error, Revision};
-use quorate_gateway::Logins;
+use quorate_gateway::answer_bytes;
 use quorate_protocol::range_index::RangeIndex;
 use quorate_protocol::shard::COMPACTION_KEY;
 
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::convert::{self, unsigned};
 use crate::pb::request_op::Request;
 use crate::status::Status;
 use crate::{TIMEOUT, errors, pb};
 
-impl Caller {
+impl EtcdCaller {
     /// Runs a transaction, as a read if it changes nothing. Returns its outcome and the response header.
     pub(crate) async fn run(
         &self,
         txn: Txn,
         serializable: bool,
     ) -> Result<(TxnResult, pb::ResponseHeader), Status> {
+        let _room = self.reserve_response(answer_bytes(&txn)).await?;
         if !txn.is_read() {
             return self.change(Command::Txn(txn)).await;
         }
@@ -73,8 +74,8 @@ impl Caller {
     }
 
     /// Asks the store whether the caller is an administrator.
-    pub(crate) async fn check_administrator(&self) -> Result<(), Status> {
-        Logins::new(&self.client).check_administrator(read_options(false)).await.map_err(errors::of)
+    pub(crate) async fn require_administrator(&self) -> Result<(), Status> {
+        self.check_administrator(read_options(false)).await.map_err(errors::of)
     }
 }
 
@@ -98,7 +99,7 @@ fn single_result(result: TxnResult) -> Result<OperationResult, Status> {
 }
 
 pub(crate) async fn put(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::PutRequest,
 ) -> Result<pb::PutResponse, Status> {
     let txn = Txn::of([Operation::Put(convert::put(request)?)]);
@@ -111,7 +112,7 @@ pub(crate) async fn put(
 }
 
 pub(crate) async fn delete_range(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
     let txn = Txn::of([Operation::Delete(convert::delete(&request)?)]);
@@ -123,7 +124,7 @@ pub(crate) async fn delete_range(
 }
 
 pub(crate) async fn txn(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::TxnRequest,
 ) -> Result<pb::TxnResponse, Status> {
     let txn = convert::txn(request.clone())?;
@@ -172,12 +173,12 @@ fn check_changes_once(txn: &Txn) -> Result<(), Status> {
 }
 
 pub(crate) async fn compact(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::CompactionRequest,
 ) -> Result<pb::CompactionResponse, Status> {
     let revision = Revision(unsigned(request.revision));
     let command = Command::Compact { revision };
-    caller.check_administrator().await?;
+    caller.require_administrator().await?;
     let (newest, header) = caller.newest().await?;
     if revision > newest {
         return Err(errors::future());

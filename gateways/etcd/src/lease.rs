@@ -10,7 +10,7 @@ use quorate_protocol::rpc::kv::LeaseInfo;
 use quorate_protocol::time::Millis;
 use tokio::time::Instant;
 
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::convert::{lease, lease_number, signed, unsigned};
 use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
@@ -30,7 +30,7 @@ fn seconds_until(end: Instant) -> i64 {
 }
 
 pub(crate) async fn grant(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::LeaseGrantRequest,
 ) -> Result<pb::LeaseGrantResponse, Status> {
     let pb::LeaseGrantRequest { ttl, id } = request;
@@ -54,7 +54,7 @@ pub(crate) async fn grant(
 }
 
 pub(crate) async fn revoke(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     let lease = lease(request.id);
@@ -64,7 +64,7 @@ pub(crate) async fn revoke(
 
 /// Renews leases for their full TTL. For an expired or revoked lease, the response has a TTL of zero.
 pub(crate) async fn keep_alive(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     mut requests: Requests<pb::LeaseKeepAliveRequest>,
     replies: Replies<pb::LeaseKeepAliveResponse>,
 ) -> Result<(), Status> {
@@ -79,7 +79,7 @@ pub(crate) async fn keep_alive(
 }
 
 pub(crate) async fn time_to_live(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = request;
@@ -98,7 +98,7 @@ pub(crate) async fn time_to_live(
 }
 
 pub(crate) async fn leases(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::LeaseLeasesRequest,
 ) -> Result<pb::LeaseLeasesResponse, Status> {
     let leases = Leases::new(&caller.client).list(None, TIMEOUT).await.map_err(errors::of)?;
@@ -106,7 +106,7 @@ pub(crate) async fn leases(
     Ok(pb::LeaseLeasesResponse { header: caller.plain_header(), leases })
 }
 
-impl Caller {
+impl EtcdCaller {
     async fn lease_of(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, Status> {
         let found =
             Leases::new(&self.client).list(Some(lease), TIMEOUT).await.map_err(errors::of)?;

@@ -7,12 +7,12 @@
 //! The modules are:
 //! * `convert`: converts between etcd's messages and the store's commands.
 //! * `errors`: the error codes and texts that etcd clients match on.
-//! * `auth`, `caller`: authentication. The store checks permissions.
+//! * `caller`: the caller of a method. The store checks its permissions.
 //! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/reference/etcd-api.md` lists the
 //!   intended differences from etcd.
 //! * `health`, `counts`: health checks and Prometheus metrics.
 //! * `methods`: the table of all methods.
-//! * `rpc`, `streams`, `response`: gRPC over HTTP.
+//! * `connections`, `rpc`, `streams`, `response`: gRPC over HTTP.
 //! * `body`, `operations`: the resource limits of a request.
 //! * `gateway`: the same calls in JSON.
 //! * `frame`, `status`: gRPC's message framing and status codes.
@@ -22,7 +22,6 @@
 mod convert;
 mod errors;
 mod caller;
-mod auth;
 mod kv;
 mod range;
 mod watch;
@@ -33,6 +32,7 @@ mod users;
 mod health;
 mod counts;
 mod methods;
+mod connections;
 mod rpc;
 mod streams;
 mod response;
@@ -63,34 +63,27 @@ pub mod pb {
     }
 }
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use quorate_client::router::Router;
-use quorate_gateway::Feed;
+use quorate_gateway::{Caller, Feed, Logins, web};
 use quorate_metrics::Scrape;
-use quorate_protocol::access::Principal;
-use quorate_transport::KnownCluster;
-use quorate_transport::OwnNode;
-use quorate_transport::admission::budget::{Budget, PerKey};
-use quorate_transport::boxed;
+use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::turns::Turns;
+use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::port::serve_each;
 use quorate_transport::sync::Mutex;
 use quorate_transport::wire::wrong_port::HelloGuard;
+use quorate_transport::{KnownCluster, OwnNode, boxed};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use self::auth::Auth;
 use self::authority::WithoutAuthority;
-use self::caller::{Caller, Machine};
+use self::caller::{EtcdCaller, Machine};
 use self::counts::Counts;
-use self::rpc::Connection;
+use self::methods::Port;
 
 /// The etcd version that the gateway reports to clients. Kubernetes disables features if the version is older.
 pub const VERSION: &str = "3.5.21";
@@ -98,31 +91,8 @@ pub const VERSION: &str = "3.5.21";
 /// The timeout of a request. The timeout is long enough to outlast a failover.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of connections. The limit leaves file descriptors for the node in this process.
-const CONNECTIONS_MAX: usize = 2_048;
-
-/// The limits on concurrent unauthenticated calls. Each connection has a small allowance of its own, and takes further
-/// calls from a pool that all connections share.
-const UNAUTHENTICATED_CALLS_OWN: usize = 2;
-const UNAUTHENTICATED_CALLS_MAX: usize = 2_048;
-
-/// The maximum size of an HTTP/1 request head, and of a single read from the body.
-const HTTP1_BUFFER_BYTES: usize = 32 << 10;
-
-/// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
-const STREAMS_MAX: u32 = 10_000;
-
-/// The maximum number of calls that a client can cancel before the gateway reads them. The gateway closes a connection
-/// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
-/// the pause arrive at once.
-const CANCELLED_MAX: usize = 1_024;
-
-/// The interval between pings on HTTP/2 connections.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-
-/// The maximum number of long lists that are sorted or converted to JSON at once. Further lists wait, because each one
-/// uses a lot of memory.
-const LONG_LISTS_MAX: usize = 2;
+/// The maximum number of concurrent requests for metrics. Each request queries all machines.
+const SCRAPES_MAX: usize = 2;
 
 /// Returns the metrics of this machine, for Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> + Send + Sync>;
@@ -130,7 +100,7 @@ pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> 
 /// Serves etcd clients until the process exits.
 ///
 /// `client` is the machine's own client, which makes calls on behalf of each caller. `node` is this machine's node, and
-/// `cluster` holds what that node knows about its cluster.
+/// `cluster` holds what that node knows about its cluster. `hosts` are the host names that the operator has allowed.
 ///
 /// # Errors
 /// Fails if the port cannot be used.
@@ -140,68 +110,30 @@ pub async fn serve(
     cluster: KnownCluster,
     client: Router,
     node: OwnNode,
+    hosts: Vec<String>,
     metrics: Metrics,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let at = listener.local_addr()?;
     // Local clients need no certificate.
     let tls = cluster.credentials().tls.clone().filter(|_| !at.ip().is_loopback());
     let feed = Feed::new(client.clone());
+    let hosts = Hosts { names: hosts, is_loopback: at.ip().is_loopback(), has_tls: tls.is_some() };
     let machine = Arc::new(Machine {
         cluster,
+        logins: Logins::new(client.clone(), node.clone()),
+        gateway: Caller::machine(&client),
         node,
         feed: feed.clone(),
         ports: Mutex::default(),
         port: at.port(),
         has_tls: tls.is_some(),
-        long_lists: Semaphore::new(LONG_LISTS_MAX),
-        long_list_of: PerKey::default(),
-        budgets: PerKey::default(),
     });
-    let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
-    let metrics = Arc::new(metrics);
-    let shared_calls = Arc::new(Budget::new(UNAUTHENTICATED_CALLS_MAX));
-    let counts = Arc::new(Counts::default());
-    let gateway = auth.gateway.clone();
-    let mut server = auto::Builder::new(TokioExecutor::new());
-    // Disable the header timeout, because it would also close the idle connections that clients keep open on purpose.
-    // Idle connections are still closed when the port reaches its connection limit.
-    server.http1().header_read_timeout(None);
-    // Without `writev`, hyper would copy each response into a buffer that counts against no user's budget.
-    server.http1().max_buf_size(HTTP1_BUFFER_BYTES).writev(true);
-    server
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .max_pending_accept_reset_streams(CANCELLED_MAX)
-        .max_concurrent_streams(STREAMS_MAX);
-    let serving = serve_each(listener, tls, CONNECTIONS_MAX, |socket, visitor| {
-        let connection = Arc::new(Connection {
-            auth: auth.clone(),
-            metrics: metrics.clone(),
-            counts: counts.clone(),
-            is_loopback: at.ip().is_loopback(),
-            visitor,
-            unauthenticated_calls: [
-                Arc::new(Budget::new(UNAUTHENTICATED_CALLS_OWN)),
-                shared_calls.clone(),
-            ],
-        });
-        let service = service_fn(move |request| {
-            let connection = connection.clone();
-            async move { Ok::<_, Infallible>(methods::answer(connection, request).await) }
-        });
-        let server = server.clone();
-        // A broken connection is normal: the client reconnects.
-        async move {
-            drop(
-                server
-                    .serve_connection(
-                        TokioIo::new(WithoutAuthority::new(HelloGuard::new(socket, *b"etcd"))),
-                        service,
-                    )
-                    .await,
-            );
-        }
+    let gateway = EtcdCaller::new(machine.gateway.clone(), machine, None);
+    let scrapes = Turns::new(SCRAPES_MAX, 1);
+    let counts = Counts::default();
+    let port = Arc::new(Port { gateway: gateway.clone(), hosts, metrics, scrapes, counts });
+    let serving = serve_each(listener, tls, limits().etcd, move |socket, visitor| {
+        web::serve(port.clone(), WithoutAuthority::new(HelloGuard::new(socket, *b"etcd")), visitor)
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { feed.run().await });

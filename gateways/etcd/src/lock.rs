@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::router::command::{Delete, Get, Operation, OperationResult, Put, Range, Txn};
+use quorate_client::router::command::{
+    ANSWER_BYTES_MAX, Delete, Get, Operation, OperationResult, Put, Range, Txn,
+};
 use quorate_client::router::{Changes, LockQueue, held_condition};
 use quorate_client::{Client, Error, Key, Lease, Revision};
 
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::convert::{self, lease, signed, unsigned};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
 use crate::status::{Code, Status};
@@ -21,7 +23,7 @@ const TTL: Duration = Duration::from_secs(60);
 /// A caller's key in the queue of a lock. If the caller disconnects before it acquires the lock, dropping the `Waiter`
 /// deletes the key.
 struct Waiter {
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     key: Key,
     created: Revision,
     acquired: bool,
@@ -49,7 +51,7 @@ fn delete(key: Key) -> Operation {
 
 /// Joins the queue of a lock, and waits until the caller holds the lock.
 async fn acquire(
-    caller: &Arc<Caller>,
+    caller: &Arc<EtcdCaller>,
     name: &[u8],
     id: i64,
     value: Vec<u8>,
@@ -113,7 +115,7 @@ fn queue(name: &[u8]) -> Range {
 
 /// Runs an operation only if the caller is still the leader. Returns whether the caller is the leader.
 async fn as_leader(
-    caller: &Caller,
+    caller: &EtcdCaller,
     leader: Option<election::LeaderKey>,
     operation: impl FnOnce(Key) -> Operation,
 ) -> Result<(bool, pb::ResponseHeader), Status> {
@@ -126,7 +128,7 @@ async fn as_leader(
 }
 
 pub(crate) async fn lock(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: lock::LockRequest,
 ) -> Result<lock::LockResponse, Status> {
     let lock::LockRequest { name, lease } = request;
@@ -135,7 +137,7 @@ pub(crate) async fn lock(
 }
 
 pub(crate) async fn unlock(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: lock::UnlockRequest,
 ) -> Result<lock::UnlockResponse, Status> {
     let range = convert::range(&request.key, b"")?;
@@ -145,7 +147,7 @@ pub(crate) async fn unlock(
 }
 
 pub(crate) async fn campaign(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: election::CampaignRequest,
 ) -> Result<election::CampaignResponse, Status> {
     let election::CampaignRequest { name, lease, value } = request;
@@ -154,7 +156,7 @@ pub(crate) async fn campaign(
 }
 
 pub(crate) async fn proclaim(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: election::ProclaimRequest,
 ) -> Result<election::ProclaimResponse, Status> {
     let election::ProclaimRequest { leader, value } = request;
@@ -167,7 +169,7 @@ pub(crate) async fn proclaim(
 }
 
 pub(crate) async fn resign(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: election::ResignRequest,
 ) -> Result<election::ResignResponse, Status> {
     // Resigning succeeds even if the caller is no longer the leader.
@@ -176,7 +178,7 @@ pub(crate) async fn resign(
 }
 
 pub(crate) async fn leader(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: election::LeaderRequest,
 ) -> Result<election::LeaderResponse, Status> {
     let (leader, _) = leader_of(&caller, &request.name).await?;
@@ -185,9 +187,10 @@ pub(crate) async fn leader(
 
 /// Returns the leader's key, if there is a leader, and the revision of the read.
 async fn leader_of(
-    caller: &Caller,
+    caller: &EtcdCaller,
     name: &[u8],
 ) -> Result<(Option<election::LeaderResponse>, Revision), Status> {
+    let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
     let (entries, as_of) = LockQueue::new(&caller.client, name).read().await.map_err(errors::of)?;
     let header = Some(caller.header(as_of));
     let kv = entries.into_iter().next().map(convert::key_value);
@@ -197,7 +200,7 @@ async fn leader_of(
 
 /// Sends each new leader, and each new value of a leader.
 pub(crate) async fn observe(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     mut requests: Requests<election::LeaderRequest>,
     replies: Replies<election::LeaderResponse>,
 ) -> Result<(), Status> {

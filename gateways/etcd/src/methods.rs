@@ -7,15 +7,25 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 use hyper::{Request, StatusCode, Version};
-use quorate_transport::listen::browser;
+use quorate_gateway::Arrival;
+use quorate_protocol::access::Principal;
+use quorate_transport::admission::turns::Turns;
+use quorate_transport::listen::browser::{self, Hosts};
 use serde_json::json;
 
+use crate::caller::EtcdCaller;
+use crate::counts::Counts;
 use crate::response::{
     Encoding, GRPC_STATUS, HttpResponse, json_error_response, json_response, text_response,
 };
-use crate::rpc::{Call, Connection, ResponseFuture};
+use crate::rpc::{Call, ResponseFuture};
 use crate::status::{Code, Status};
-use crate::{VERSION, cluster, gateway, health, kv, lease, lock, range, users, watch};
+use crate::{
+    Metrics, VERSION, cluster, errors, gateway, health, kv, lease, lock, range, users, watch,
+};
+
+/// The room that is reserved for the response to `/metrics`.
+const SCRAPE_BYTES: usize = 32 << 10;
 
 /// The accepted path prefixes of the JSON gateway. Older etcd releases had only `/v3beta/` and `/v3alpha/`.
 const GATEWAY_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
@@ -100,30 +110,37 @@ const METHODS: &[Method] = &[
     }),
 ];
 
-/// Handles a gRPC or JSON gateway request.
-pub(crate) async fn answer(
-    connection: Arc<Connection>,
-    request: Request<Incoming>,
-) -> HttpResponse {
-    let path = request.uri().path();
-    let is_public = matches!(path, "/version" | "/metrics") || health::is_probe(path);
-    let response = route(connection.clone(), request).await;
-    // A method's successful response has already been counted against a budget.
-    if is_public || !response.status().is_success() {
-        connection.for_unauthenticated(response)
-    } else {
-        response
-    }
+/// The state that all requests share.
+pub(crate) struct Port {
+    /// The gateway itself, with a machine's permissions.
+    pub(crate) gateway: Arc<EtcdCaller>,
+    pub(crate) hosts: Hosts,
+    pub(crate) metrics: Metrics,
+    pub(crate) scrapes: Turns,
+    pub(crate) counts: Counts,
 }
 
-async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpResponse {
+pub(crate) fn is_grpc(request: &Request<Incoming>) -> bool {
+    request
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Handles a gRPC or JSON gateway request.
+pub(crate) async fn answer(
+    port: Arc<Port>,
+    request: Request<Incoming>,
+    arrival: Arrival,
+) -> HttpResponse {
+    let machine = port.gateway.machine.clone();
     let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let path = request.uri().path();
     // gRPC over HTTP/2 needs no browser check. Browsers send this content type only to a page's own origin, and never
     // use HTTP/2 without TLS.
-    let is_grpc = kind.starts_with(b"application/grpc");
+    let is_grpc = is_grpc(&request);
     if !(is_grpc && request.version() == Version::HTTP_2)
-        && let Err(why) = check_browser(&request, connection.is_loopback)
+        && let Err(why) = check_browser(&request, &port.hosts)
     {
         return json_error_response(&Status::new(Code::PermissionDenied, why));
     }
@@ -132,12 +149,11 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let status = Status::new(Code::Unimplemented, format!("{path} was not found"));
             return Encoding::Protobuf.error_response(&status);
         };
-        let counts = connection.counts.clone();
         let began = Instant::now();
-        let response = method(Call::new(connection, request, Encoding::Protobuf)).await;
+        let response = method(Call::new(machine, arrival, request, Encoding::Protobuf)).await;
         let code =
             response.headers().get(GRPC_STATUS).and_then(|it| it.to_str().ok()?.parse().ok());
-        counts.note(path, code.unwrap_or(0), began.elapsed());
+        port.counts.note(path, code.unwrap_or(0), began.elapsed());
         return response;
     }
     match path {
@@ -145,12 +161,9 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
             json_response(StatusCode::OK, &version)
         }
-        path if path == "/metrics" || health::is_probe(path) => {
-            match connection.unauthenticated_call() {
-                Ok(_call) if path == "/metrics" => Box::pin(metrics(&connection)).await,
-                Ok(_call) => Box::pin(health::probe(&connection.auth.gateway, request.uri())).await,
-                Err(status) => json_error_response(&status),
-            }
+        "/metrics" => Box::pin(metrics(&port, arrival)).await,
+        path if health::is_probe(path) => {
+            Box::pin(health::probe(&port.gateway, request.uri())).await
         }
         path => {
             let named = GATEWAY_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
@@ -171,23 +184,32 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
                 let why = "send a POST with the content type application/json";
                 return json_error_response(&Status::new(Code::InvalidArgument, why));
             }
-            method(Call::new(connection, request, Encoding::Json(gateway::method(grpc)))).await
+            method(Call::new(machine, arrival, request, Encoding::Json(gateway::method(grpc))))
+                .await
         }
     }
 }
 
-fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &'static str> {
+fn check_browser(request: &Request<Incoming>, hosts: &Hosts) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
     // Ignore the authority of an HTTP/2 request, because the `authority` module has replaced it. This is safe because
     // browsers use HTTP/2 only with TLS, and no web page has this port as its origin.
     let authority = request.uri().authority().filter(|_| request.version() != Version::HTTP_2);
     let host = header(HOST).or(authority.map(Authority::as_str));
-    browser::check(host, header(ORIGIN), is_loopback)
+    if browser::is_cross_origin(host, header(ORIGIN)) {
+        return Err("cross-origin requests are not allowed");
+    }
+    // A load balancer may check the health under any name.
+    if health::is_probe(request.uri().path()) { Ok(()) } else { hosts.check(host) }
 }
 
-async fn metrics(connection: &Connection) -> HttpResponse {
-    let mut scrape = (connection.metrics)().await;
-    connection.counts.render(&mut scrape, |path| {
+async fn metrics(port: &Port, arrival: Arrival) -> HttpResponse {
+    let Some(_room) = arrival.ticket.account().try_reserve_response(SCRAPE_BYTES) else {
+        return json_error_response(&errors::too_many_requests());
+    };
+    let _turn = port.scrapes.take(arrival.ticket.owner(&Principal::Unauthenticated)).await;
+    let mut scrape = (port.metrics)().await;
+    port.counts.render(&mut scrape, |path| {
         let method = gateway::method(path);
         match (method.is_client_streaming(), method.is_server_streaming()) {
             (true, _) => "bidi_stream",
@@ -196,7 +218,7 @@ async fn metrics(connection: &Connection) -> HttpResponse {
         }
     });
     let name = "etcd_debugging_mvcc_watcher_total";
-    let watches = connection.auth.gateway.machine.feed.watches();
+    let watches = port.gateway.machine.feed.watches();
     scrape.gauge(name, "Number of watches on this port that have caught up.", watches as u64);
     text_response(StatusCode::OK, scrape.encode())
 }

@@ -16,9 +16,11 @@ use quorate_client::Error;
 use quorate_client::Revision;
 use quorate_client::router::Listing;
 use quorate_client::router::command::{CommandError, Get, GetResult, Item, Txn};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quorate_gateway::PAGE_BYTES;
+use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::limits;
 
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::convert::{self, signed};
 use crate::frame::{Framed, MESSAGE_BYTES_MAX, frame, prefix};
 use crate::status::Status;
@@ -28,9 +30,6 @@ use crate::{errors, pb};
 /// The maximum size of a range that is sent in one piece.
 const SHORT_BYTES_MAX: usize = 4 << 20;
 
-/// The approximate size of one page of a sorted range.
-const PAGE_BYTES: usize = 1 << 20;
-
 /// The maximum number of keys in a sorted or filtered range, not counting the keys that the filter drops.
 const SORTED_KEYS_MAX: usize = 1 << 20;
 
@@ -38,7 +37,7 @@ const KUBERNETES_HEALTH_KEY: &str = "/registry/health";
 
 /// The keys of a range, in the order of the response.
 struct Pages {
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     source: RangeSource,
     /// The revision for the response header.
     revision: Revision,
@@ -48,51 +47,65 @@ struct Pages {
 
 enum RangeSource {
     Store(Box<Listing>),
-    Sorted { items: vec::IntoIter<Item>, more: bool, _turn: Option<OwnedSemaphorePermit> },
+    Sorted { items: vec::IntoIter<Item>, more: bool },
 }
 
 impl Pages {
-    fn new(caller: Arc<Caller>, get: Get, serializable: bool) -> Self {
+    fn new(caller: Arc<EtcdCaller>, get: Get, serializable: bool) -> Self {
         let options = caller.key_options(serializable, get.at);
         let source = RangeSource::Store(Box::new(Listing::new(&caller.client, get, options)));
         Self { caller, source, revision: Revision(0), read: 0 }
     }
 
-    async fn of(caller: Arc<Caller>, request: &pb::RangeRequest) -> Result<Self, Status> {
-        let mut pages = Self::new(caller, convert::get(request)?, request.serializable);
-        if convert::needs_postprocessing(request) && !request.count_only {
-            Box::pin(pages.sort(request)).await?;
+    /// Starts to read a range. Returns the first page too, and the room for a response that is sent in one piece.
+    async fn of(
+        caller: Arc<EtcdCaller>,
+        request: &pb::RangeRequest,
+    ) -> Result<(Self, Vec<Item>, Held), Status> {
+        let sorts = convert::needs_postprocessing(request) && !request.count_only;
+        let mut reserved = None;
+        loop {
+            let mut pages = Self::new(caller.clone(), convert::get(request)?, request.serializable);
+            // Most ranges are short, so read before reserving. A page shares its values with the node's state.
+            let first = pages.next().await?.unwrap_or_default();
+            let bytes = match &pages.source {
+                RangeSource::Store(listing) if listing.is_complete() => length(&first),
+                _ if sorts => limits().user_bytes,
+                _ => SHORT_BYTES_MAX,
+            };
+            let Some(room) = reserved.take().or_else(|| caller.account.try_reserve_response(bytes))
+            else {
+                // Nothing pays for the page during the wait, so read it again afterwards.
+                drop((pages, first));
+                reserved = Some(caller.reserve_response(bytes).await?);
+                continue;
+            };
+            if !sorts {
+                return Ok((pages, first, room));
+            }
+            Box::pin(pages.sort(first, request)).await?;
+            return Ok((pages, Vec::new(), room));
         }
-        Ok(pages)
     }
 
-    /// Reads all pages, then filters and sorts the keys.
-    async fn sort(&mut self, request: &pb::RangeRequest) -> Result<(), Status> {
-        let caller = self.caller.clone();
-        let machine = &caller.machine;
+    /// Reads the remaining pages, then filters and sorts the keys.
+    async fn sort(&mut self, first: Vec<Item>, request: &pb::RangeRequest) -> Result<(), Status> {
         let mut got = GetResult::default();
-        let mut bytes = 0;
-        let mut turn = None;
-        let mut sorting = None;
-        while let Some(mut page) = self.next().await? {
-            page.retain(|item| convert::passes(request, item));
-            bytes += length(&page);
-            got.items.extend(page);
+        let mut page = Some(first);
+        while let Some(items) = page {
+            got.items.extend(items.into_iter().filter(|item| convert::passes(request, item)));
             if got.items.len() > SORTED_KEYS_MAX {
                 return Err(errors::sort_too_large());
             }
-            if bytes > PAGE_BYTES && sorting.is_none() {
-                let _waits = caller.budget.try_hold(bytes).ok_or_else(errors::too_many_requests)?;
-                if caller.who.is_limited() {
-                    let own = machine.long_list_of.get(caller.who.account(), || Semaphore::new(1));
-                    turn = own.acquire_owned().await.ok();
-                }
-                sorting = Some(machine.long_lists.acquire().await);
-            }
+            page = self.next().await?;
         }
         convert::arrange(request, &mut got);
-        self.source =
-            RangeSource::Sorted { items: got.items.into_iter(), more: got.more, _turn: turn };
+        // The keys stay in memory until they are sent, so they count as a part of the request.
+        let ticket = self.caller.ticket.as_ref();
+        if ticket.is_some_and(|it| !it.hold_body(got.items.len() * size_of::<Item>())) {
+            return Err(errors::too_many_requests());
+        }
+        self.source = RangeSource::Sorted { items: got.items.into_iter(), more: got.more };
         Ok(())
     }
 
@@ -146,7 +159,7 @@ fn encoded_length<'a>(items: impl IntoIterator<Item = &'a Item>) -> usize {
 }
 
 pub(crate) async fn range(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
     if is_health_check_elsewhere(&caller, &request).await {
@@ -154,19 +167,12 @@ pub(crate) async fn range(
         let response = pb::RangeResponse { header: Some(header), ..Default::default() };
         return Ok(Framed::Whole(frame(&response)));
     }
-    let mut pages = Pages::of(caller.clone(), &request).await?;
-    let mut items = Vec::new();
-    let mut bytes = 0;
-    let mut held = caller.budget.hold(0);
+    let (mut pages, mut items, _room) = Pages::of(caller, &request).await?;
+    let mut bytes = length(&items);
     while let Some(page) = pages.next().await? {
-        // The first page always passes this check, because short responses are never refused.
-        if !held.grow_to(bytes) {
-            return Err(errors::too_many_requests());
-        }
         bytes += length(&page);
         items.extend(page);
         if bytes > SHORT_BYTES_MAX {
-            drop(held);
             return Box::pin(long_range(pages, items, request)).await;
         }
     }
@@ -176,7 +182,7 @@ pub(crate) async fn range(
 
 /// Returns whether this is the health check of a Kubernetes API server, at a shard that does not own its key. The API
 /// server never writes that key, and reads it from each of its etcd clusters.
-async fn is_health_check_elsewhere(caller: &Caller, request: &pb::RangeRequest) -> bool {
+async fn is_health_check_elsewhere(caller: &EtcdCaller, request: &pb::RangeRequest) -> bool {
     if request.key != KUBERNETES_HEALTH_KEY.as_bytes() || !request.range_end.is_empty() {
         return false;
     }
@@ -226,14 +232,15 @@ async fn long_range(
 
 /// Sends one message per page. Only the last message contains the header and the count.
 pub(crate) async fn range_stream(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     mut requests: Requests<pb::RangeRequest>,
     replies: Replies<pb::RangeStreamResponse>,
 ) -> Result<(), Status> {
     let request = requests.next().await?.unwrap_or_default();
-    let mut pages = Pages::of(caller, &request).await?;
+    let (mut pages, mut last, mut room) = Pages::of(caller, &request).await?;
+    // The stream has at most two pages that are not queued yet.
+    room.shrink_to(2 * PAGE_BYTES);
     let message = |response| pb::RangeStreamResponse { range_response: Some(response) };
-    let mut last = Vec::new();
     while let Some(page) = pages.next().await? {
         if !page.is_empty() && !last.is_empty() {
             replies.send(&message(convert::page(std::mem::take(&mut last)))).await?;

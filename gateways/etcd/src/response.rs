@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -13,13 +12,11 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use prost_reflect::MethodDescriptor;
-use quorate_transport::admission::budget::{Budget, Held};
 use serde_json::{Value, json};
 
-use crate::body::CALL_BYTES;
 use crate::frame::{self, PREFIX_BYTES};
+use crate::gateway;
 use crate::status::Status;
-use crate::{errors, gateway};
 
 pub(crate) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -33,32 +30,6 @@ pub(crate) enum Encoding {
     Protobuf,
     /// JSON, with the descriptor that defines the method's message types.
     Json(MethodDescriptor),
-}
-
-/// A response that holds a budget reservation.
-struct BudgetedResponse {
-    response: Bytes,
-    _held: Held,
-}
-
-impl AsRef<[u8]> for BudgetedResponse {
-    fn as_ref(&self) -> &[u8] {
-        &self.response
-    }
-}
-
-/// Attaches a budget reservation to a response until the response has been sent.
-pub(crate) fn holding(response: Bytes, held: Held) -> Bytes {
-    Bytes::from_owner(BudgetedResponse { response, _held: held })
-}
-
-/// Counts a response against its user's budget until it has been sent. A short response is never refused.
-pub(crate) fn counted(response: Bytes, budget: &Arc<Budget>) -> Result<Bytes, Status> {
-    let held = match response.len() {
-        bytes if bytes <= CALL_BYTES => budget.hold(bytes + CALL_BYTES / 4),
-        bytes => budget.try_hold(bytes).ok_or_else(errors::unread)?,
-    };
-    Ok(holding(response, held))
 }
 
 impl Encoding {
@@ -140,7 +111,7 @@ impl Encoding {
 }
 
 pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
-    let Status { code, message } = status;
+    let Status { code, message, .. } = status;
     let body = json!({ "error": message, "message": message, "code": *code as u16 });
     json_response(gateway::http_code(*code), &body)
 }

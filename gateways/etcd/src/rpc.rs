@@ -1,35 +1,31 @@
 //! Handles gRPC and JSON gateway calls over HTTP. Both carry the same messages to the same methods.
 
 use std::future::ready;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryFutureExt as _, stream};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
-use hyper::{Request, StatusCode};
 use prost::Message;
 use quorate_client::router::command::OPERATIONS_MAX;
-use quorate_transport::admission::budget::{Budget, Held};
-use quorate_transport::listen::port::Visitor;
+use quorate_gateway::{Arrival, PAGE_BYTES, web};
+use quorate_protocol::access::Principal;
+use quorate_transport::admission::account::Account;
+use quorate_transport::admission::audit;
+use quorate_transport::admission::limits::limits;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::auth::{Auth, Credentials};
-use crate::body::{CALL_BYTES, Frames, decode};
-use crate::caller::Caller;
-use crate::counts::Counts;
-use crate::frame::Framed;
-use crate::response::{Encoding, GRPC, HttpResponse, ResponseBody, counted, holding};
+use crate::body::{Frames, decode};
+use crate::caller::{EtcdCaller, Machine};
+use crate::frame::{Framed, Pieces};
+use crate::response::{Encoding, ResponseBody};
 use crate::status::Status;
 use crate::streams::{PIECES_QUEUED_MAX, Replies, Requests};
-use crate::{Metrics, TIMEOUT, errors, operations};
-
-/// The maximum size of a JSON response. Building one takes several times its size in memory.
-const JSON_BYTES_MAX: usize = 128 << 20;
+use crate::{TIMEOUT, errors, operations};
 
 /// The maximum size of a request. etcd's default limit is lower.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -40,57 +36,24 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a request that needs no login.
 const PUBLIC_BYTES_MAX: usize = 4 << 10;
 
+/// The most memory for building one JSON response.
+const JSON_BYTES_MAX: usize = 512 << 20;
+
+/// Building a JSON response takes about this many times the size of its message.
+const JSON_FACTOR: usize = 4;
+
 /// The approximate memory used by one decoded operation, including all copies.
 const OPERATION_BYTES: usize = 1 << 10;
 
-pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
+pub(crate) type ResponseFuture = web::ResponseFuture<ResponseBody>;
 
 /// The future of a unary handler, which resolves to the length-prefixed response.
 type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 
-/// A client's connection, and the state that all connections share.
-pub(crate) struct Connection {
-    pub(crate) auth: Arc<Auth>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) counts: Arc<Counts>,
-    pub(crate) is_loopback: bool,
-    pub(crate) visitor: Arc<Visitor>,
-    /// The budgets for unauthenticated calls: a small one reserved for this connection, and one that all connections
-    /// share.
-    pub(crate) unauthenticated_calls: [Arc<Budget>; 2],
-}
-
-impl Connection {
-    /// Reserves a slot for a call whose caller is not yet authenticated.
-    pub(crate) fn unauthenticated_call(&self) -> Result<Held, Status> {
-        self.unauthenticated_calls
-            .iter()
-            .find_map(|it| it.try_hold(1))
-            .ok_or_else(errors::too_many_requests)
-    }
-
-    /// Counts a response as an unauthenticated call until the response has been sent. Use this for responses that count
-    /// against no user's budget. If there are too many unauthenticated calls, returns a refusal without a body instead.
-    pub(crate) fn for_unauthenticated(&self, mut response: HttpResponse) -> HttpResponse {
-        let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
-        match self.unauthenticated_call() {
-            Ok(held) => *body = holding(body.clone(), held),
-            Err(status) => {
-                let is_grpc = response.headers().get(CONTENT_TYPE) == Some(&GRPC);
-                response = Encoding::Protobuf.error_response(&status);
-                if !is_grpc {
-                    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-                }
-            }
-        }
-        response
-    }
-}
-
 /// An incoming call whose body has not been read yet.
 pub(crate) struct Call {
-    connection: Arc<Connection>,
-    credentials: Credentials,
+    machine: Arc<Machine>,
+    arrival: Arrival,
     body: Incoming,
     encoding: Encoding,
     /// Whether the call must fail instead of waiting if this machine has no leader. The client can then try another
@@ -102,20 +65,16 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn new(
-        connection: Arc<Connection>,
+        machine: Arc<Machine>,
+        arrival: Arrival,
         request: Request<Incoming>,
         encoding: Encoding,
     ) -> Self {
         let (head, body) = request.into_parts();
-        let token = head.headers.get("token").or(head.headers.get(AUTHORIZATION));
-        let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
-        let token = token
-            .map(|token| token[..token.len().min(quorate_gateway::TOKEN_BYTES_MAX)].to_owned());
-        let credentials = (connection.visitor.principal.clone(), token);
         let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
             .iter()
             .any(|name| head.headers.get(*name).is_some_and(|value| value == "true"));
-        Self { connection, credentials, body, encoding, requires_leader, operations: |_| 0 }
+        Self { machine, arrival, body, encoding, requires_leader, operations: |_| 0 }
     }
 
     /// Marks the request as a transaction, so that its operations are counted.
@@ -124,32 +83,28 @@ impl Call {
     }
 
     /// Authenticates the caller, and only then returns a reader for the body.
-    async fn admit(self) -> Result<(Arc<Caller>, Frames), Status> {
-        let Connection { auth, visitor, .. } = &*self.connection;
-        let machine = &auth.gateway.machine;
+    async fn admit(self) -> Result<(Arc<EtcdCaller>, Frames), Status> {
+        let Self { machine, arrival, body, encoding, .. } = self;
         if !machine.has_leader() {
             if self.requires_leader {
                 return Err(errors::no_majority());
             }
-            let _call = self.connection.unauthenticated_call()?;
-            machine.check_caught_up(crate::TIMEOUT).await?;
+            machine.check_caught_up(TIMEOUT).await?;
         }
-        let caller = match auth.known(&self.credentials).await {
-            Some(caller) => caller,
-            None => {
-                let _call = self.connection.unauthenticated_call()?;
-                Box::pin(auth.admit(&self.credentials)).await?
-            }
-        };
-        visitor.acts_as(&caller.who);
-        let held = caller.budget.try_hold(CALL_BYTES).ok_or_else(errors::too_many_requests)?;
-        Ok((caller, Frames::new(self.body, self.encoding.json(), REQUEST_BYTES_MAX, Some(held))))
+        let caller = machine.logins.log_in(&arrival).await.map_err(errors::of_login);
+        let ticket = arrival.ticket;
+        if let Err(Status { denial: Some(denial), .. }) = &caller {
+            let why = format_args!("denied: {}", denial.brief());
+            audit::refusal(&ticket.visitor.origin, &Principal::Unauthenticated, why);
+        }
+        let caller = EtcdCaller::new(caller?, machine, Some(ticket.clone()));
+        Ok((caller, Frames::new(body, encoding.json(), REQUEST_BYTES_MAX, ticket)))
     }
 
     /// Handles a call with one request and one response.
     pub(crate) fn unary<Req, Resp, F>(
         self,
-        method: impl FnOnce(Arc<Caller>, Req) -> F + Send + 'static,
+        method: impl FnOnce(Arc<EtcdCaller>, Req) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
@@ -162,16 +117,17 @@ impl Call {
     /// Runs a unary handler. This function is not generic, so that it is compiled only once.
     fn respond(
         self,
-        handler: Box<dyn FnOnce(Arc<Caller>, Bytes) -> Handled + Send>,
+        handler: Box<dyn FnOnce(Arc<EtcdCaller>, Bytes) -> Handled + Send>,
     ) -> ResponseFuture {
-        let auth = self.connection.auth.clone();
-        let credentials = self.credentials.clone();
         let encoding = self.encoding.clone();
         let operations = self.operations;
         let requires_leader = self.requires_leader;
         Box::pin(async move {
+            let (caller, mut frames) = match self.admit().await {
+                Ok(admitted) => admitted,
+                Err(status) => return encoding.error_response(&status),
+            };
             let result = async {
-                let (caller, mut frames) = self.admit().await?;
                 let request = timeout(BODY_TIMEOUT, frames.next()).await;
                 let request = request.map_err(|_| errors::timed_out())??.unwrap_or_default();
                 let count = operations(&request);
@@ -179,7 +135,7 @@ impl Call {
                     return Err(errors::too_many_operations());
                 }
                 frames.hold(request.len() + count * OPERATION_BYTES)?;
-                let _held = frames.into_held();
+                drop(frames);
                 let response = tokio::select! {
                     biased;
                     response = handler(caller.clone(), request) => response?,
@@ -190,56 +146,48 @@ impl Call {
                 };
                 match (response, &encoding) {
                     (Framed::Pieces { pieces, .. }, Encoding::Protobuf) => {
-                        let count = move |piece: Result<_, _>| counted(piece?, &caller.budget);
-                        Ok(encoding.many(pieces.map(count).boxed()))
+                        Ok(encoding.many(in_turn(pieces, caller.account.clone())))
                     }
                     (response, _) => {
-                        let message = encoding.encode(whole(response, &caller).await?)?;
-                        Ok(encoding.one(counted(message, &caller.budget)?))
+                        Ok(encoding.one(encoding.encode(whole(response, &caller).await?)?))
                     }
                 }
             };
             result.await.unwrap_or_else(|status| {
-                auth.note_failure(&credentials, &status);
+                caller.audit(&status);
                 encoding.error_response(&status)
             })
         })
     }
 
-    /// Like [`unary`](Self::unary), but needs no login. The method gets the caller's address.
+    /// Like [`unary`](Self::unary), but needs no login. The method runs with the permissions of the machine.
     pub(crate) fn public<Req, Resp, F>(
         self,
-        method: impl FnOnce(Arc<Auth>, IpAddr, Req) -> F + Send + 'static,
+        method: impl FnOnce(Arc<EtcdCaller>, Req) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
         Resp: Into<Framed> + 'static,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
-        let Self { connection, body, encoding, .. } = self;
+        let Self { machine, arrival: Arrival { ticket, .. }, body, encoding, .. } = self;
         Box::pin(async move {
             let result = async {
-                let _call = connection.unauthenticated_call()?;
-                let mut frames = Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, None);
+                let mut frames =
+                    Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, ticket.clone());
                 let request =
                     timeout(TIMEOUT, frames.next()).await.map_err(|_| errors::timed_out())?;
                 // Copy the request and drop the body, because the call may wait for a long time and must not keep a
                 // large buffer alive.
                 let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
                 drop(frames);
-                let auth = connection.auth.clone();
-                let from = connection.visitor.address.ip();
-                let response = handle(request, |request| method(auth, from, request)).await?;
-                encoding.encode(whole(response, &connection.auth.gateway).await?)
+                let gateway = EtcdCaller::new(machine.gateway.clone(), machine, Some(ticket));
+                let response = handle(request, |request| method(gateway.clone(), request)).await?;
+                encoding.encode(whole(response, &gateway).await?)
             };
-            let response = match result.await {
+            match result.await {
                 Ok(message) => encoding.one(message),
                 Err(status) => encoding.error_response(&status),
-            };
-            if response.status().is_success() {
-                connection.for_unauthenticated(response)
-            } else {
-                response
             }
         })
     }
@@ -248,15 +196,13 @@ impl Call {
     /// disconnects.
     pub(crate) fn stream<Req, Resp, F>(
         self,
-        method: impl FnOnce(Arc<Caller>, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
+        method: impl FnOnce(Arc<EtcdCaller>, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
         Resp: Message + 'static,
         F: Future<Output = Result<(), Status>> + Send,
     {
-        let auth = self.connection.auth.clone();
-        let credentials = self.credentials.clone();
         let encoding = self.encoding.clone();
         let requires_leader = self.requires_leader;
         Box::pin(async move {
@@ -265,17 +211,18 @@ impl Call {
                 Err(status) => return encoding.error_response(&status),
             };
             let (sender, mut rest) = mpsc::channel(PIECES_QUEUED_MAX);
-            let replies = Replies::new(sender.clone(), encoding.clone(), caller.budget.clone());
+            let replies = Replies::new(sender.clone(), encoding.clone(), caller.account.clone());
             tokio::spawn(async move {
-                let machine = caller.machine.clone();
+                let (requests, reading) = Requests::new(frames);
                 let ended = tokio::select! {
                     biased;
-                    ended = method(caller, Requests::new(frames), replies) => ended,
+                    status = reading => Err(status),
+                    ended = method(caller.clone(), requests, replies) => ended,
                     () = sender.closed() => return,
-                    () = machine.leader_lost(), if requires_leader => Err(errors::no_majority()),
+                    () = caller.machine.leader_lost(), if requires_leader => Err(errors::no_majority()),
                 };
                 if let Err(status) = ended {
-                    auth.note_failure(&credentials, &status);
+                    caller.audit(&status);
                     // This fails only if the client has disconnected.
                     let _ = sender.send(Err(status)).await;
                 }
@@ -289,7 +236,8 @@ impl Call {
                 return encoding.error_response(status);
             }
             let rest = stream::poll_fn(move |cx| rest.poll_recv(cx));
-            encoding.many(stream::iter(first).chain(rest).boxed())
+            // The connection charges each piece from here on.
+            encoding.many(stream::iter(first).chain(rest).map_ok(|(piece, _held)| piece).boxed())
         })
     }
 }
@@ -309,17 +257,26 @@ where
     }
 }
 
-/// Joins the pieces of a response. Joining uses a lot of memory, so only a few calls may do it at once.
-async fn whole(response: Framed, caller: &Caller) -> Result<Bytes, Status> {
+/// Produces each piece of a response only when its account has room for it.
+fn in_turn(pieces: Pieces, account: Arc<Account>) -> Pieces {
+    Box::pin(stream::unfold((pieces, account), async |(mut pieces, account)| {
+        let _room = account.reserve_response(PAGE_BYTES).await;
+        Some((pieces.next().await?, (pieces, account)))
+    }))
+}
+
+/// Joins the pieces of a response, for JSON.
+async fn whole(response: Framed, caller: &EtcdCaller) -> Result<Bytes, Status> {
     let (bytes, mut pieces) = match response {
         Framed::Whole(message) => return Ok(message),
-        Framed::Pieces { bytes, .. } if bytes > JSON_BYTES_MAX => {
+        Framed::Pieces { bytes, .. }
+            if JSON_FACTOR * bytes > limits().client_bytes.min(JSON_BYTES_MAX) =>
+        {
             return Err(errors::range_too_large());
         }
         Framed::Pieces { bytes, pieces } => (bytes, pieces),
     };
-    let _held = caller.budget.try_hold(bytes).ok_or_else(errors::too_many_requests)?;
-    let _turn = caller.machine.long_lists.acquire().await;
+    let _room = caller.reserve_response(JSON_FACTOR * bytes).await?;
     let mut message = BytesMut::with_capacity(bytes);
     while let Some(piece) = pieces.next().await {
         message.extend_from_slice(&piece?);

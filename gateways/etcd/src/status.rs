@@ -1,5 +1,7 @@
 //! gRPC status codes and error messages.
 
+use quorate_protocol::access::Denial;
+
 /// The gRPC status codes that this gateway uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
@@ -16,8 +18,7 @@ pub(crate) enum Code {
     Unauthenticated = 16,
 }
 
-/// The maximum length of an error message. Longer messages are truncated, because they may quote the request and count
-/// against no user's budget.
+/// The maximum length of an error message. Longer messages are truncated, because they may quote the request.
 const MESSAGE_CHARS_MAX: usize = 500;
 
 /// The gRPC status of a failed call.
@@ -25,12 +26,14 @@ const MESSAGE_CHARS_MAX: usize = 500;
 pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) message: String,
+    /// The reason for the audit log, if the store has denied the call.
+    pub(crate) denial: Option<Box<Denial>>,
 }
 
 impl Status {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
         let message: String = message.into();
-        Self { code, message: format!("{message:.MESSAGE_CHARS_MAX$}") }
+        Self { code, message: format!("{message:.MESSAGE_CHARS_MAX$}"), denial: None }
     }
 }
 

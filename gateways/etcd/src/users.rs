@@ -1,6 +1,5 @@
 //! Login, and the management of users and roles. `quorate user` and `quorate role` manage the same users and roles.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_admin::Access;
@@ -9,26 +8,28 @@ use quorate_client::router::command::{Command, Range};
 use quorate_protocol::access::{AccessChange, Grant, Name, Password, Role};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
+use quorate_transport::admission::audit;
 use quorate_transport::password::PasswordKey;
 
-use crate::auth::Auth;
-use crate::caller::Caller;
+use crate::caller::EtcdCaller;
 use crate::kv::read_options;
 use crate::pb::permission::Type;
 use crate::status::{Code, Status};
 use crate::{convert, errors, pb};
 
-impl Caller {
+impl EtcdCaller {
     async fn change_access(
         &self,
         change: AccessChange,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
+        // The node logs the change if it is applied, but does not know the client's address.
+        audit::change(&self.origin(), &self.who, "requested", &change.to_string());
         Ok(Some(self.change(Command::Access(vec![change])).await?.1))
     }
 
     async fn new_password(&self, user: &Name, password: &str) -> Result<Password, Status> {
         // Check permissions before the expensive key derivation.
-        self.check_administrator().await?;
+        self.require_administrator().await?;
         if password.is_empty() {
             return Err(errors::empty_password());
         }
@@ -68,7 +69,7 @@ fn permission(grant: &Grant) -> pb::Permission {
 }
 
 pub(crate) async fn enable(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::AuthEnableRequest,
 ) -> Result<pb::AuthEnableResponse, Status> {
     let change = AccessChange::Switch { on: true };
@@ -76,7 +77,7 @@ pub(crate) async fn enable(
 }
 
 pub(crate) async fn disable(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::AuthDisableRequest,
 ) -> Result<pb::AuthDisableResponse, Status> {
     let change = AccessChange::Switch { on: false };
@@ -84,26 +85,30 @@ pub(crate) async fn disable(
 }
 
 pub(crate) async fn status(
-    auth: Arc<Auth>,
-    _: IpAddr,
+    gateway: Arc<EtcdCaller>,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let header = auth.gateway.plain_header();
-    let enabled = auth.is_on().await?;
+    let header = gateway.plain_header();
+    let enabled = gateway.machine.logins.is_on().await.map_err(errors::of)?;
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 1 })
 }
 
 pub(crate) async fn authenticate(
-    auth: Arc<Auth>,
-    from: IpAddr,
+    gateway: Arc<EtcdCaller>,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
-    let token = auth.log_in(&request.name, &request.password, from).await?;
-    Ok(pb::AuthenticateResponse { header: auth.gateway.plain_header(), token })
+    let logins = &gateway.machine.logins;
+    if !logins.is_on().await.map_err(errors::of)? {
+        return Err(errors::auth_off());
+    }
+    let visitor = &gateway.ticket.as_ref().expect("a call has a ticket").visitor;
+    let issuing = logins.issue_token(visitor, (&request.name, &request.password));
+    let (token, _) = issuing.await.map_err(errors::of_login)?;
+    Ok(pb::AuthenticateResponse { header: gateway.plain_header(), token })
 }
 
 pub(crate) async fn add_user(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserAddRequest,
 ) -> Result<pb::AuthUserAddResponse, Status> {
     let user = name(&request.name)?;
@@ -116,7 +121,7 @@ pub(crate) async fn add_user(
 }
 
 pub(crate) async fn get_user(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
     let user = Access::new(&caller.client).user(&name(&request.name)?, read_options(false)).await;
@@ -126,7 +131,7 @@ pub(crate) async fn get_user(
 }
 
 pub(crate) async fn list_users(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
     let users = Access::new(&caller.client).users(read_options(false)).await.map_err(errors::of)?;
@@ -135,7 +140,7 @@ pub(crate) async fn list_users(
 }
 
 pub(crate) async fn delete_user(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserDeleteRequest,
 ) -> Result<pb::AuthUserDeleteResponse, Status> {
     let change = AccessChange::RemoveUser { user: name(&request.name)?, now: Timestamp(now_ms()) };
@@ -143,7 +148,7 @@ pub(crate) async fn delete_user(
 }
 
 pub(crate) async fn change_password(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
     let user = name(&request.name)?;
@@ -153,7 +158,7 @@ pub(crate) async fn change_password(
 }
 
 pub(crate) async fn grant_role(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserGrantRoleRequest,
 ) -> Result<pb::AuthUserGrantRoleResponse, Status> {
     let change =
@@ -162,7 +167,7 @@ pub(crate) async fn grant_role(
 }
 
 pub(crate) async fn revoke_role(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthUserRevokeRoleRequest,
 ) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
     let change = AccessChange::SetRole {
@@ -174,7 +179,7 @@ pub(crate) async fn revoke_role(
 }
 
 pub(crate) async fn add_role(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthRoleAddRequest,
 ) -> Result<pb::AuthRoleAddResponse, Status> {
     let change = AccessChange::AddRole { role: name(&request.name)? };
@@ -182,7 +187,7 @@ pub(crate) async fn add_role(
 }
 
 pub(crate) async fn get_role(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
     let name = name(&request.role)?;
@@ -196,7 +201,7 @@ pub(crate) async fn get_role(
 }
 
 pub(crate) async fn list_roles(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
     let roles = Access::new(&caller.client).roles(read_options(false)).await.map_err(errors::of)?;
@@ -205,7 +210,7 @@ pub(crate) async fn list_roles(
 }
 
 pub(crate) async fn delete_role(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthRoleDeleteRequest,
 ) -> Result<pb::AuthRoleDeleteResponse, Status> {
     let change = AccessChange::RemoveRole { role: name(&request.role)? };
@@ -213,7 +218,7 @@ pub(crate) async fn delete_role(
 }
 
 pub(crate) async fn allow(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
     let perm = request.perm.unwrap_or_default();
@@ -225,7 +230,7 @@ pub(crate) async fn allow(
 }
 
 pub(crate) async fn disallow(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
     let keys = keys(&request.key, &request.range_end)?;

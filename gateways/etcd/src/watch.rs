@@ -17,10 +17,11 @@ use quorate_client::router::command::{CommandError, Get};
 use quorate_client::router::command::{KeyChange, Range};
 use quorate_client::{Error, Revision};
 use quorate_gateway::{Delivery, FeedItem, Subscriber, WatchId};
+use quorate_transport::admission::account::Urgency;
 use quorate_transport::admission::budget::Held;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::caller::{Caller, EncodedEvent};
+use crate::caller::{EncodedEvent, EtcdCaller};
 use crate::convert::{self, signed, unsigned};
 use crate::frame::prefix;
 use crate::kv::read_options;
@@ -55,7 +56,7 @@ const PIECE_BYTES: usize = 32 << 10;
 const ALL: WatchId = -1;
 
 pub(crate) async fn watch(
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     mut requests: Requests<pb::WatchRequest>,
     replies: Replies<pb::WatchResponse>,
 ) -> Result<(), Status> {
@@ -81,7 +82,7 @@ pub(crate) async fn watch(
 
 /// The watches of one stream. Dropping the stream cancels them.
 struct WatchStream {
-    caller: Arc<Caller>,
+    caller: Arc<EtcdCaller>,
     replies: Replies<pb::WatchResponse>,
     subscriber: Subscriber<EncodedEvent>,
     open: BTreeMap<WatchId, Watch>,
@@ -110,10 +111,14 @@ struct Watch {
 }
 
 impl WatchStream {
-    fn new(caller: Arc<Caller>, replies: Replies<pb::WatchResponse>) -> Self {
+    fn new(caller: Arc<EtcdCaller>, replies: Replies<pb::WatchResponse>) -> Self {
         let feed = caller.machine.feed.clone();
         Self {
-            subscriber: Subscriber::new(feed, caller.client.clone(), caller.budget.clone()),
+            subscriber: Subscriber::new(
+                feed,
+                caller.client.clone(),
+                caller.account.changes.clone(),
+            ),
             caller,
             replies,
             open: BTreeMap::new(),
@@ -161,7 +166,7 @@ impl WatchStream {
         if request.watch_id == ALL || is_in_use {
             return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
-        let held = self.caller.budget.try_hold(WATCH_BYTES + range.bytes());
+        let held = self.caller.account.admit(WATCH_BYTES + range.bytes(), Urgency::Ordinary);
         let held = held.ok_or_else(|| refused("this user's watches use too much memory"))?;
         let id = if request.watch_id == 0 { self.free_id() } else { request.watch_id };
         let start =
@@ -178,7 +183,9 @@ impl WatchStream {
             // Refuse only this watch, and keep the stream open. This happens, for example, if another shard owns the
             // keys.
             Err(refusal @ (Error::Refused(_) | Error::Failed(_))) => {
-                return Err(refused(&errors::of(refusal).message));
+                let status = errors::of(refusal);
+                self.caller.audit(&status);
+                return Err(refused(&status.message));
             }
             Err(error) => return Err(NotCreated::Failed(errors::of(error))),
         };
@@ -248,6 +255,11 @@ impl WatchStream {
 
     /// Sends the pending changes from the feed.
     async fn deliver(&mut self) -> Result<(), Status> {
+        let bytes = self.subscriber.pending_bytes();
+        let _room = match self.caller.account.try_reserve_response(bytes) {
+            Some(room) => room,
+            None => Box::pin(self.caller.account.reserve_response(bytes)).await,
+        };
         let deliveries = self.subscriber.take().await;
         let header = self.caller.header(Revision(0));
         for delivery in deliveries {
@@ -333,7 +345,11 @@ impl WatchStream {
         match why {
             // As in etcd, the compacted revision is the only reason given.
             Error::Compacted { oldest } => last.compact_revision = signed(oldest.0),
-            error => last.cancel_reason = errors::of(error).message,
+            error => {
+                let status = errors::of(error);
+                self.caller.audit(&status);
+                last.cancel_reason = status.message;
+            }
         }
         self.put(&pb::WatchResponse { canceled: true, ..last });
     }

@@ -1,108 +1,116 @@
-//! Accepts HTTP/1 and HTTP/2 connections, and closes those that stay idle for too long.
+//! The HTTP port's side of [`web`]: the limits of a connection, and the credentials and urgency of a request.
 
 use std::convert::Infallible;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
+use axum::body::Body;
+use axum::http::header::AUTHORIZATION;
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::Request;
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::body::{Body as _, Incoming};
 use hyper_util::server::conn::auto;
+use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
+use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::Tls;
-use quorate_transport::listen::port::{Visitor, serve_each};
-use quorate_transport::tls::Socket;
+use quorate_transport::admission::account::Urgency;
+use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, HTTP_WINDOW_BYTES, limits};
+use quorate_transport::listen::port::serve_each;
 use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
-use tokio::time::timeout;
 use tower_service::Service as _;
 
-use crate::caller::Connection;
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+use crate::{guard, health};
 
-/// The maximum number of connections. Beyond it, the gateway closes a connection of the user with the most connections.
-const CONNECTIONS_MAX: usize = 1_024;
-
-/// The maximum size of a request head. The same limit applies to body data that is buffered before a handler reads it.
-const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// The maximum size of a request head.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum number of requests in flight on one connection.
 const STREAMS_MAX: u32 = 32;
 
-/// A new connection must send a request within this time.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The timeout for idle connections. It exceeds the idle timeouts of common clients and proxies, so that they do not
-/// send a write on a connection that is closing.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The time that a closing connection has to finish a request that has just arrived.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+struct Http {
+    gateway: Arc<Gateway>,
+    routes: axum::Router,
+}
 
 pub(crate) async fn serve(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
+    gateway: Arc<Gateway>,
     routes: axum::Router,
 ) -> Infallible {
-    let serve = |socket, visitor| serve_one(socket, visitor, routes.clone());
-    serve_each(listener, tls, CONNECTIONS_MAX, serve).await
+    let http = Arc::new(Http { gateway, routes });
+    let serve =
+        move |socket, visitor| web::serve(http.clone(), HelloGuard::new(socket, *b"HTTP"), visitor);
+    serve_each(listener, tls, limits().http, serve).await
 }
 
-async fn serve_one(socket: Socket, visitor: Arc<Visitor>, routes: axum::Router) {
-    let connection = Arc::new(Connection::new(visitor));
-    let (counter, in_flight) = watch::channel(0);
-    let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(connection.clone());
-        let counted = InFlight::new(&counter);
-        let responding = routes.clone().call(request);
-        async move {
-            // This closure exists only to keep `counted` alive as long as the body, so that a streaming request stays
-            // in flight until its body ends.
-            let count = move |error| {
-                let _ = &counted;
-                error
-            };
-            responding.await.map(|response| response.map(|body| body.map_err(count)))
+impl Protocol for Http {
+    type Body = Body;
+
+    /// This exceeds the idle timeouts of common clients and proxies, so that they do not send a write on a connection
+    /// that is closing.
+    const IDLE_TIMEOUT: Option<Duration> = Some(Duration::from_secs(120));
+
+    fn configure(server: &mut auto::Builder<Executor>) {
+        server.http1().max_buf_size(HEAD_BYTES_MAX);
+        // The window of the connection has room for all its streams. Otherwise the unread body of a request that waits
+        // for its password check would stop the uploads of the others.
+        server
+            .http2()
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_stream_window_size(HTTP_WINDOW_BYTES as u32)
+            .initial_connection_window_size(2 * STREAMS_MAX * HTTP_WINDOW_BYTES as u32);
+    }
+
+    fn logins(&self) -> &Logins {
+        &self.gateway.logins
+    }
+
+    fn describe(request: &Request<Incoming>) -> Head {
+        let path = request.uri().path();
+        let is_renewal = path.starts_with("/v1/leases/") && path.ends_with("/renew");
+        let is_urgent = is_renewal || health::is_probe(path);
+        let body_bytes = request.body().size_hint().upper().unwrap_or(u64::MAX);
+        let body_bytes = if request.body().is_end_stream() { 0 } else { body_bytes };
+        let header = request.headers().get(AUTHORIZATION);
+        Head {
+            credentials: header.map_or(Credentials::Certificate, |it| {
+                credentials(it.to_str().unwrap_or_default())
+            }),
+            urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },
+            // A request here uses about twice the memory of a gRPC call.
+            extra_bytes: GATEWAY_REQUEST_BYTES + body_bytes.min(HTTP_WINDOW_BYTES as u64) as usize,
         }
-    });
-    // TLS offers both HTTP versions, and most clients then choose HTTP/2.
-    let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().max_buf_size(HEAD_BYTES_MAX as usize);
-    server
-        .http2()
-        .initial_connection_window_size(HEAD_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_MAX);
-    let socket = TokioIo::new(HelloGuard::new(socket, *b"HTTP"));
-    let mut serving = pin!(server.serve_connection(socket, service));
-    tokio::select! {
-        _ = serving.as_mut() => return,
-        () = until_idle(in_flight) => {}
     }
-    serving.as_mut().graceful_shutdown();
-    let _ = timeout(CLOSE_TIMEOUT, serving).await;
-}
 
-async fn until_idle(mut in_flight: watch::Receiver<usize>) {
-    let mut limit = FIRST_REQUEST_TIMEOUT;
-    while let Ok(Ok(())) = timeout(limit, in_flight.changed()).await {
-        drop(in_flight.wait_for(|count| *count == 0).await);
-        limit = IDLE_TIMEOUT;
+    fn refuse(&self, request: &Request<Incoming>) -> Response {
+        guard::finish(&self.gateway, request, Problem::over_budget().into_response())
+    }
+
+    fn respond(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        arrival: Arrival,
+    ) -> ResponseFuture<Body> {
+        request.extensions_mut().insert(Arc::new(arrival));
+        let responding = self.routes.clone().call(request);
+        Box::pin(async move { responding.await.unwrap_or_else(|never| match never {}) })
     }
 }
 
-/// A guard that counts a request as in flight until the guard is dropped.
-struct InFlight(watch::Sender<usize>);
-
-impl InFlight {
-    fn new(counter: &watch::Sender<usize>) -> Self {
-        counter.send_modify(|count| *count += 1);
-        Self(counter.clone())
+/// Parses an `Authorization` header. A malformed header is a wrong password.
+fn credentials(header: &str) -> Credentials {
+    let (scheme, rest) = header.split_once(' ').unwrap_or_default();
+    if scheme.eq_ignore_ascii_case("Bearer") {
+        return Credentials::token(rest.trim());
     }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.send_modify(|count| *count -= 1);
-    }
+    let bytes = BASE64.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("Basic"));
+    let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+    let (name, password) = text.split_once(':').unwrap_or_default();
+    Credentials::password(name, password)
 }

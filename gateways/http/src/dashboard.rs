@@ -25,6 +25,7 @@ use quorate_admin::health::{Health, ShardsHealth};
 use quorate_admin::json::to_json;
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
+use quorate_gateway::PAGE_BYTES;
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_transport::sync::Mutex;
 use serde_json::Value as Json;
@@ -32,7 +33,7 @@ use tokio::time::timeout;
 
 use self::charts::{Charts, Sample, TimeRange};
 use self::events::Events;
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::problem::{Code, Problem};
 use crate::{CLUSTER_TIMEOUT, metrics};
 
@@ -64,10 +65,12 @@ impl Recorder {
 
 /// The state of all machines, for the dashboard.
 pub(crate) async fn cluster(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     axum::Extension(recorder): axum::Extension<Arc<Recorder>>,
-) -> impl IntoResponse {
+) -> Result<impl IntoResponse, Problem> {
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    let _turn = caller.turn_to_survey().await;
     let client = &caller.client;
     let health = Health::take(client, CLUSTER_TIMEOUT).await;
     let sample = sample(client, &health).await;
@@ -87,18 +90,19 @@ pub(crate) async fn cluster(
     let range = TimeRange::named(parameters(&uri)["range"].as_str());
     all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json(range)));
     all["range_ms"] = range.length_ms.into();
-    respond(&all)
+    Ok(respond(&all))
 }
 
 /// Returns the data for any section other than the cluster overview, including the sections that layers add.
-pub(crate) async fn section(caller: Caller, uri: Uri) -> Result<impl IntoResponse, Problem> {
-    let _turn = caller.gateway.surveys.acquire().await;
+pub(crate) async fn section(caller: HttpCaller, uri: Uri) -> Result<impl IntoResponse, Problem> {
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    let _turn = caller.turn_to_survey().await;
     let late = |_| Problem::new(Code::Unavailable, "the cluster did not respond in time");
     let found = timeout(REQUEST_TIMEOUT, read(&caller, &uri)).await.map_err(late)??;
     Ok(respond(&found.ok_or_else(|| Problem::new(Code::NotFound, "there is no such section"))?))
 }
 
-async fn read(caller: &Caller, uri: &Uri) -> Result<Option<Json>, Error> {
+async fn read(caller: &HttpCaller, uri: &Uri) -> Result<Option<Json>, Error> {
     let client = &caller.client;
     Ok(Some(match uri.path() {
         "/api/leases" => leases::all(client).await?,

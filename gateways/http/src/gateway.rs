@@ -5,36 +5,31 @@ use std::sync::Arc;
 
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
-use quorate_protocol::access::Name;
-use quorate_transport::KnownCluster;
-use quorate_transport::admission::budget::{Budget, PerKey};
-use quorate_transport::progress::ThreadProgress;
+use quorate_gateway::Logins;
+use quorate_transport::admission::turns::Turns;
+use quorate_transport::listen::browser::Hosts;
+use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::Mutex;
-use tokio::sync::Semaphore;
+use quorate_transport::{KnownCluster, OwnNode};
 
 use crate::extension::Extension;
 
-/// The maximum number of concurrent metrics requests, and of concurrent status requests. Each request queries all
-/// machines.
+/// The maximum number of concurrent requests for metrics or the status. Each request queries all machines.
 const SURVEYS_MAX: usize = 4;
 
 /// The number of threads that convert large bodies to and from JSON.
 const CONVERSIONS_MAX: usize = 2;
 
-/// The maximum number of unauthenticated requests that are checked at once.
-const ANONYMOUS_CHECKS_MAX: usize = 256;
-
 /// The configuration of the HTTP gateway on one machine.
 pub struct Config {
     /// The servers of the cluster.
     pub servers: Vec<String>,
-    /// The address of this machine's node.
-    pub node: String,
+    pub node: OwnNode,
+    pub relay: Option<Relay>,
     /// The information that the node has about its cluster.
     pub cluster: KnownCluster,
     /// The metrics and the sections that layers add.
     pub extensions: Vec<Arc<dyn Extension>>,
-    pub progress: ThreadProgress,
     /// The web origins that are allowed to call the API, as returned by [`parse_origin`](crate::parse_origin).
     pub origins: Vec<String>,
     /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.
@@ -50,43 +45,34 @@ pub(crate) struct Gateway {
     /// A second client with this machine's permissions, for watches and locks. Their long polls would exhaust the
     /// in-flight call limit of `client`.
     pub(crate) waiter: Router,
-    pub(crate) is_loopback: bool,
+    pub(crate) logins: Logins,
+    pub(crate) hosts: Hosts,
     /// The number of API responses, by HTTP status.
     pub(crate) responses: Mutex<BTreeMap<u16, u64>>,
-    pub(crate) scrapes: Semaphore,
-    pub(crate) surveys: Semaphore,
-    pub(crate) anonymous_checks: Semaphore,
-    pub(crate) budgets: PerKey<Option<Name>, Budget>,
-    pub(crate) turns: PerKey<Option<Name>, Semaphore>,
-    pub(crate) large_requests: PerKey<Option<Name>, Semaphore>,
-    pub(crate) conversions: Arc<Semaphore>,
-    pub(crate) conversions_of_user: PerKey<Option<Name>, Semaphore>,
+    pub(crate) surveys: Turns,
+    pub(crate) conversions: Turns,
 }
 
 impl Gateway {
     pub(crate) fn new(
         config: Config,
         in_process: &Router,
-        is_loopback: bool,
+        hosts: Hosts,
     ) -> Result<Self, ConnectError> {
         // Add the local node to the addresses, because it can identify the cluster even while the servers are down.
-        let servers = config.servers.iter().filter(|server| **server != config.node);
-        let credentials = config.cluster.credentials().clone();
+        let node = config.node.address();
+        let servers = config.servers.iter().map(String::as_str).filter(|server| *server != node);
+        let client = Router::open(servers.chain([node]), config.cluster.credentials().clone())?;
         Ok(Self {
-            client: Router::open(servers.chain([&config.node]), credentials)?,
+            logins: Logins::new(client.clone(), config.node.clone()),
+            client,
             // This router is not pinned to one shard, so that it reaches all shards.
             waiter: Router::new(in_process.connection().clone()),
             config,
-            is_loopback,
+            hosts,
             responses: Mutex::default(),
-            scrapes: Semaphore::new(SURVEYS_MAX),
-            surveys: Semaphore::new(SURVEYS_MAX),
-            anonymous_checks: Semaphore::new(ANONYMOUS_CHECKS_MAX),
-            budgets: PerKey::default(),
-            turns: PerKey::default(),
-            large_requests: PerKey::default(),
-            conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
-            conversions_of_user: PerKey::default(),
+            surveys: Turns::new(SURVEYS_MAX, SURVEYS_MAX / 2),
+            conversions: Turns::new(CONVERSIONS_MAX, 1),
         })
     }
 

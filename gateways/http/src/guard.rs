@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use quorate_transport::listen::browser;
 
 use crate::gateway::Gateway;
+use crate::health;
 use crate::problem::{Code, Problem};
 
 /// The content security policy for responses that contain stored values. Any user who can write keys can store HTML, so
@@ -55,22 +56,42 @@ pub(crate) async fn check(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_allowed = |origin: &&HeaderValue| gateway.config.origins.iter().any(|it| it == *origin);
-    let is_api = request.uri().path().starts_with("/v1/");
-    let allowed = request.headers().get(ORIGIN).filter(|_| is_api).filter(is_allowed).cloned();
-    let mut response = match check_page(&gateway, &request, allowed.is_some()) {
+    let is_allowed = allowed_origin(&gateway, &request).is_some();
+    let mut head = Request::new(());
+    *head.uri_mut() = request.uri().clone();
+    head.headers_mut().extend(request.headers().get(ORIGIN).map(|origin| (ORIGIN, origin.clone())));
+    let response = match check_page(&gateway, &request, is_allowed) {
         Err(why) => Problem::new(Code::Forbidden, why).into_response(),
-        Ok(()) if allowed.is_some() && request.method() == Method::OPTIONS => preflight(),
+        Ok(()) if is_allowed && request.method() == Method::OPTIONS => preflight(),
         Ok(()) => next.run(request).await,
     };
-    if is_api {
+    finish(&gateway, &head, response)
+}
+
+fn is_api<B>(request: &Request<B>) -> bool {
+    request.uri().path().starts_with("/v1/")
+}
+
+/// Returns the origin of a request to the API, if the operator has allowed it.
+fn allowed_origin<'a, B>(gateway: &Gateway, request: &'a Request<B>) -> Option<&'a HeaderValue> {
+    let origin = request.headers().get(ORIGIN).filter(|_| is_api(request))?;
+    gateway.config.origins.iter().any(|it| it == origin).then_some(origin)
+}
+
+/// Counts a response, and adds the headers that every response has.
+pub(crate) fn finish<B>(
+    gateway: &Gateway,
+    request: &Request<B>,
+    mut response: Response,
+) -> Response {
+    if is_api(request) {
         *gateway.responses.lock().entry(response.status().as_u16()).or_default() += 1;
     }
     let headers = response.headers_mut();
     headers.entry(CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static(DATA_POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if let Some(origin) = allowed {
+    if let Some(origin) = allowed_origin(gateway, request).cloned() {
         // Omit `Access-Control-Allow-Credentials`, so that the page must supply its own login and cannot reuse the
         // dashboard's.
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -80,30 +101,17 @@ pub(crate) async fn check(
     response
 }
 
-fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<(), String> {
+fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
     let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
-    if browser::check(host, header(ORIGIN).filter(|_| !is_allowed), false).is_err() {
+    if !is_allowed && browser::is_cross_origin(host, header(ORIGIN)) {
         return Err(
-            "cross-origin requests are not allowed; to allow an origin, start the machine with \
-             --http-origin"
-                .to_owned(),
+            "cross-origin requests are not allowed; to allow an origin, start the machine \
+                    with --http-origin",
         );
     }
-    // Without TLS, this check is the only protection against DNS rebinding. In that attack, a web page makes its own
-    // host name resolve to this machine.
-    let is_plaintext_write = !gateway.has_tls() && !request.method().is_safe();
-    let is_exposed = gateway.is_loopback || is_plaintext_write;
-    let name = host.and_then(|host| parse_host(host).ok());
-    let is_known = name.is_some_and(|name| gateway.config.hosts.contains(&name));
-    if is_exposed && !is_known && browser::check(host, None, true).is_err() {
-        return Err(
-            "this host name is not allowed, to prevent DNS rebinding attacks; use localhost or an \
-             IP address, or start the machine with --http-host NAME"
-                .to_owned(),
-        );
-    }
-    Ok(())
+    // A load balancer may check the health under any name.
+    if health::is_probe(request.uri().path()) { Ok(()) } else { gateway.hosts.check(host) }
 }
 
 fn preflight() -> Response {

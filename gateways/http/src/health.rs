@@ -18,6 +18,10 @@ use crate::gateway::Gateway;
 /// The maximum number of bytes read from a health check response.
 const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 
+pub(crate) fn is_probe(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz")
+}
+
 pub(crate) async fn healthz(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
     verdict(own_status(&gateway).await.map(drop))
 }
@@ -36,7 +40,7 @@ fn verdict(checked: Result<(), String>) -> (StatusCode, String) {
 /// Returns the status of this machine's node, or the reason why the node does not respond.
 async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
     Operator::new(&gateway.client)
-        .status_of(&gateway.config.node, CLUSTER_TIMEOUT)
+        .status_of(gateway.config.node.address(), CLUSTER_TIMEOUT)
         .await
         .map_err(|why| why.to_string())
 }
@@ -44,7 +48,7 @@ async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
 /// Checks that this machine's node is a member or an observer, that the node accepts requests, that no thread is
 /// hung, and that each layer is ready.
 async fn check_ready(gateway: &Gateway) -> Result<(), String> {
-    gateway.config.progress.check()?;
+    gateway.config.node.progress().check()?;
     let status = own_status(gateway).await?;
     if status.certificate_valid_s == Some(0) {
         return Err(
@@ -63,8 +67,9 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
         return Err(format!("the node is not a member of the cluster yet: {role:?}"));
     }
     // The role alone is not enough, because a partitioned node keeps its role.
-    let serving =
-        Operator::new(&gateway.client).check_serving(&gateway.config.node, CLUSTER_TIMEOUT).await;
+    let serving = Operator::new(&gateway.client)
+        .check_serving(gateway.config.node.address(), CLUSTER_TIMEOUT)
+        .await;
     let who = if role == Role::Observer { "observer" } else { "node" };
     serving.map_err(|why| format!("the {who} is unavailable: {why}"))?;
     gateway.config.extensions.iter().try_for_each(|extension| extension.check_ready())

@@ -19,7 +19,7 @@ use serde_json::{Map, Value as Json};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::problem::{Code, Problem};
 
 /// The timeout for receiving the whole body.
@@ -83,7 +83,7 @@ impl<S: Sync> FromRequest<S> for Upload {
                  unencoded";
             return Err(Problem::malformed(why).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
-        let caller = Caller::of(&head.extensions);
+        let caller = HttpCaller::of(&head.extensions);
         let late = |_| {
             let why = format!("the body did not arrive within {BODY_TIMEOUT:?}; send it again");
             Problem::malformed(why).with_status(StatusCode::REQUEST_TIMEOUT)
@@ -92,7 +92,7 @@ impl<S: Sync> FromRequest<S> for Upload {
     }
 }
 
-async fn read_body(mut body: Body, caller: &Caller) -> Result<Bytes, Problem> {
+async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem> {
     let mut bytes = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame =
@@ -102,7 +102,9 @@ async fn read_body(mut body: Body, caller: &Caller) -> Result<Bytes, Problem> {
             let why = format!("the body is larger than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
             return Err(Problem::new(Code::Invalid, why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
-        caller.hold_body(bytes.len())?;
+        if !caller.ticket.hold_body(bytes.len()) {
+            return Err(Problem::over_budget());
+        }
     }
     Ok(bytes.freeze())
 }
@@ -122,7 +124,7 @@ impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for JsonBody<
             let why = "send the header Content-Type: application/json, as `curl --json` does";
             return Err(Problem::malformed(why).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
-        let caller = Caller::of(request.extensions());
+        let caller = HttpCaller::of(request.extensions());
         let Upload(bytes) = Upload::from_request(request, state).await?;
         if !bytes.trim_ascii_start().starts_with(b"{") {
             return Err(Problem::malformed("the body must be a JSON object"));

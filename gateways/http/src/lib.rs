@@ -5,10 +5,10 @@
 //! user's permissions. The store checks the permissions; the gateway makes no permission decisions.
 //!
 //! The modules are:
-//! * `connections`: accepts connections, and closes idle ones.
+//! * `connections`: accepts connections.
 //! * `routes`: all paths that the port serves.
 //! * `guard`: rejects requests from other web origins.
-//! * `caller`: logins, and the per-user limits.
+//! * `caller`: logs a request in.
 //! * `v1`: the API, with its parameters and bodies in `input`, and its errors in `problem`.
 //! * `health`, `metrics`: the endpoints for load balancers and Prometheus.
 //! * `page`: the dashboard's files.
@@ -39,6 +39,7 @@ use std::time::Duration;
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_transport::boxed;
+use quorate_transport::listen::browser::Hosts;
 use tokio::net::TcpListener;
 
 use self::dashboard::Recorder;
@@ -47,7 +48,7 @@ pub use self::gateway::Config;
 use self::gateway::Gateway;
 pub use self::guard::{parse_host, parse_origin};
 pub use self::health::ask_ready;
-pub use self::metrics::scrape;
+pub use self::metrics::{Sources, scrape};
 pub use self::plain::{Gauges, serve_gauges};
 
 /// The default port.
@@ -70,11 +71,12 @@ pub async fn serve(
     // No TLS on a loopback address, so that a local browser needs no certificate.
     let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let tls = config.cluster.credentials().tls.clone().filter(|_| !is_loopback);
-    let gateway = Arc::new(Gateway::new(config, in_process, is_loopback)?);
+    let hosts = Hosts { names: config.hosts.clone(), is_loopback, has_tls: tls.is_some() };
+    let gateway = Arc::new(Gateway::new(config, in_process, hosts)?);
     let recorder = Arc::new(Recorder::default());
     let routes = routes::all(&gateway, recorder.clone());
     tokio::select! {
-        never = connections::serve(listener, tls, routes) => match never {},
+        never = connections::serve(listener, tls, gateway.clone(), routes) => match never {},
         never = recorder.run(&gateway.client) => match never {},
     }
 }

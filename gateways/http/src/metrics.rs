@@ -2,10 +2,12 @@
 //!
 //! The modules are:
 //! * `process`: the standard process metrics.
+//! * `clients`: the memory that clients hold, and the relay.
 //! * `cursors`, `shard`: metrics that exist only if cursors or shards are in use.
 //! * `observers`: the progress of each observer.
 //! * `etcd`: some of the same metrics under etcd's names.
 
+mod clients;
 mod cursors;
 mod etcd;
 mod shard;
@@ -15,67 +17,86 @@ mod process;
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::IntoResponse;
 use quorate_admin::health::Health;
 use quorate_admin::json::to_json;
 use quorate_admin::{ClusterStatus, Operator};
 use quorate_client::router::{Cursors, Level, ReadOptions, Router};
-use quorate_gateway::Logins;
+use quorate_gateway::{Arrival, Credentials};
 use quorate_metrics::{Buckets, Labels, Scrape};
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
-use quorate_transport::boxed;
+use quorate_transport::relay::forward::Relay;
+use quorate_transport::{OwnNode, boxed};
 use serde::Serialize;
 use serde_json::Value as Json;
 
 use crate::CLUSTER_TIMEOUT;
-use crate::caller::Connection;
+use crate::caller::arrival_of;
 use crate::extension::Extension;
-use crate::gateway::Gateway;
+use crate::gateway::{Config, Gateway};
+use crate::problem::Problem;
+
+/// The room that is reserved for one scrape.
+const SCRAPE_BYTES: usize = 32 << 10;
 
 /// Serves `/metrics`, which needs no login but shows more to an administrator.
 pub(crate) async fn serve(
     State(gateway): State<Arc<Gateway>>,
     request: Parts,
-) -> impl IntoResponse {
-    let is_administrator = is_administrator(&gateway, &request).await;
-    let _turn = gateway.scrapes.acquire().await;
-    let Gateway { client, config, .. } = &*gateway;
-    let mut scrape = scrape(client, &config.node, &config.extensions, None, is_administrator).await;
+) -> Result<impl IntoResponse, Problem> {
+    let arrival = arrival_of(&request.extensions);
+    let administrator = administrator(&gateway, arrival).await;
+    let who = administrator.as_ref().unwrap_or(&Principal::Unauthenticated);
+    let account = arrival.ticket.account();
+    let _room = account.try_reserve_response(SCRAPE_BYTES).ok_or_else(Problem::over_budget)?;
+    let _turn = gateway.surveys.take(arrival.ticket.owner(who)).await;
+    let Config { node, relay, extensions, .. } = &gateway.config;
+    let sources = Sources { client: &gateway.client, node, relay: relay.as_ref(), extensions };
+    let mut scrape = scrape(sources, None, administrator.is_some()).await;
     let responses = gateway.responses.lock().clone().into_iter();
     let responses = responses.map(|(status, count)| (vec![("status", status.to_string())], count));
     scrape.counters("quorate_http_responses_total", "Number of HTTP API responses.", responses);
-    ([(CONTENT_TYPE, quorate_metrics::CONTENT_TYPE)], scrape.encode())
+    Ok(([(CONTENT_TYPE, quorate_metrics::CONTENT_TYPE)], scrape.encode()))
 }
 
-async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
-    let connection = Connection::of(request);
-    let is_anonymous =
-        matches!(connection.visitor.principal, Principal::Unknown | Principal::Unauthenticated);
+/// Returns the sender of a request, if that is an administrator.
+async fn administrator(gateway: &Gateway, arrival: &Arrival) -> Option<Principal> {
     // Skip the check for an anonymous scraper, because the check would be counted as a denied request.
-    if is_anonymous && !request.headers.contains_key(AUTHORIZATION) {
-        return false;
+    if matches!(arrival.credentials, Credentials::Certificate)
+        && arrival.ticket.visitor.issuer.is_none()
+    {
+        return None;
     }
-    let Ok(login) = connection.log_in(gateway, request).await else { return false };
-    let client = gateway.client.on_behalf_of(login.who);
+    let caller = gateway.logins.log_in(arrival).await.ok()?;
     let options = ReadOptions::default().level(Level::Weak).timeout(CLUSTER_TIMEOUT);
-    Logins::new(&client).check_administrator(options).await.is_ok()
+    caller.check_administrator(options).await.ok().map(|()| caller.who.clone())
+}
+
+/// The parts of a machine that have metrics.
+#[derive(Clone, Copy)]
+pub struct Sources<'a> {
+    /// A client with the machine's permissions.
+    pub client: &'a Router,
+    pub node: &'a OwnNode,
+    pub relay: Option<&'a Relay>,
+    pub extensions: &'a [Arc<dyn Extension>],
 }
 
 /// Collects this machine's Prometheus metrics. If `etcd_version` is given, also exports some metrics under etcd's
 /// names. The etcd port passes the version that it reports to clients.
 #[boxed]
-pub async fn scrape(
-    client: &Router,
-    node: &str,
-    extensions: &[Arc<dyn Extension>],
-    etcd_version: Option<&str>,
+pub async fn scrape<'a>(
+    sources: Sources<'a>,
+    etcd_version: Option<&'a str>,
     is_administrator: bool,
 ) -> Scrape {
+    let Sources { client, node, relay, extensions } = sources;
+    let node = node.address();
     let metrics = Operator::new(client).metrics_of(node, CLUSTER_TIMEOUT);
     let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) =
@@ -93,6 +114,7 @@ pub async fn scrape(
     {
         shard::render(&mut scrape, &shard);
     }
+    clients::render(&mut scrape, relay);
     for extension in extensions {
         extension.render_metrics(&mut scrape);
     }

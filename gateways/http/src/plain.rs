@@ -10,11 +10,12 @@ use hyper::server::conn::http1;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_metrics::Scrape;
+use quorate_transport::admission::limits::PortLimits;
 use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 
-/// The maximum number of connections. Beyond it, a new connection replaces an old one.
-const CONNECTIONS_MAX: usize = 32;
+/// Nobody logs in here, so every connection counts as a handshake.
+const LIMITS: PortLimits = PortLimits::new(32, 0);
 
 /// The time limit for a connection, which serves a single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,25 +63,20 @@ impl Gauges {
 /// Serves `/metrics`, `/healthz` and `/readyz`.
 pub async fn serve_gauges(
     listener: TcpListener,
-    gauges: impl Fn() -> Gauges + Clone + Send + 'static,
+    gauges: impl Fn() -> Gauges + Clone + Send + Sync + 'static,
 ) -> Infallible {
-    quorate_transport::listen::port::serve_each(
-        listener,
-        None,
-        CONNECTIONS_MAX,
-        move |stream, _| {
-            let gauges = gauges.clone();
-            let service = hyper::service::service_fn(move |request| {
-                std::future::ready(Ok::<_, Infallible>(gauges().answer(request.uri().path())))
-            });
-            async move {
-                let mut server = http1::Builder::new();
-                server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
-                let serving = server
-                    .serve_connection(TokioIo::new(HelloGuard::new(stream, *b"HTTP")), service);
-                let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
-            }
-        },
-    )
+    quorate_transport::listen::port::serve_each(listener, None, LIMITS, move |stream, _| {
+        let gauges = gauges.clone();
+        let service = hyper::service::service_fn(move |request| {
+            std::future::ready(Ok::<_, Infallible>(gauges().answer(request.uri().path())))
+        });
+        async move {
+            let mut server = http1::Builder::new();
+            server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
+            let serving =
+                server.serve_connection(TokioIo::new(HelloGuard::new(stream, *b"HTTP")), service);
+            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
+        }
+    })
     .await
 }

@@ -7,6 +7,7 @@ use quorate_admin::json::to_json;
 use quorate_client::router::command::CommandError;
 use quorate_client::router::{Denial, Refused};
 use quorate_client::{Error, ErrorKind};
+use quorate_gateway::LoginError;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -23,7 +24,14 @@ pub(crate) struct Problem {
     detail: String,
     code: Code,
     outcome: Outcome,
+    /// Whether the store has denied the request, which the audit log must record.
+    #[serde(skip)]
+    denied: Option<Denied>,
 }
+
+/// Marks the response to a request that the store has denied, with the reason.
+#[derive(Clone, Debug)]
+pub(crate) struct Denied(pub(crate) String);
 
 /// The machine-readable error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -73,7 +81,7 @@ impl Problem {
     pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
         let outcome =
             if code == Code::OutcomeUnknown { Outcome::Unknown } else { Outcome::NotApplied };
-        Self { title: "", status: 0, detail: detail.into(), code, outcome }
+        Self { title: "", status: 0, detail: detail.into(), code, outcome, denied: None }
             .with_status(code.status())
     }
 
@@ -81,6 +89,12 @@ impl Problem {
     /// the document but is still invalid gets 422.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Self::new(Code::Invalid, detail).with_status(StatusCode::BAD_REQUEST)
+    }
+
+    pub(crate) fn over_budget() -> Self {
+        let why = "this user has too many open requests and watches on this machine, or reads the \
+            responses too slowly; close some, and try again";
+        Self::new(Code::TooManyRequests, why)
     }
 
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
@@ -116,7 +130,9 @@ impl Problem {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         if let Error::Refused(Refused::Denied(denial)) = &error {
-            return Self::of_denial(denial);
+            // A wrong password has been logged already.
+            let denied = (*denial != Denial::WrongPassword).then(|| Denied(denial.brief()));
+            return Self { denied, ..Self::of_denial(denial) };
         }
         let code = match error.kind() {
             ErrorKind::Invalid => Code::Invalid,
@@ -146,11 +162,27 @@ impl From<Error> for Problem {
     }
 }
 
+impl From<LoginError> for Problem {
+    fn from(error: LoginError) -> Self {
+        match error {
+            LoginError::Busy => Self::over_budget(),
+            LoginError::InvalidToken => {
+                let why = "the token is invalid or has expired; get a new one with POST /v1/token";
+                Self::new(Code::Unauthenticated, why)
+            }
+            LoginError::Store(error) => error.into(),
+        }
+    }
+}
+
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.status).expect("it was a status code");
         let body = format!("{}\n", to_json(&self));
         let mut response = (status, [(CONTENT_TYPE, CONTENT_TYPE_PROBLEM)], body).into_response();
+        if let Some(denied) = self.denied {
+            response.extensions_mut().insert(denied);
+        }
         let (name, value) = match self.code {
             Code::Unauthenticated => (WWW_AUTHENTICATE, "Basic realm=\"Quorate\""),
             Code::Unavailable | Code::TooManyRequests => (RETRY_AFTER, "1"),

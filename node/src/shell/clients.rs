@@ -1,4 +1,4 @@
-//! Calls from clients: per-user limits, the data that the shell adds to responses, and the audit log.
+//! Calls from clients: the charge for calls from gateways, the data that the shell adds to responses, and the audit log.
 //!
 //! The store checks permissions, not this module.
 
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Author, Denial, Name, Principal, Via};
+use quorate_protocol::access::{Author, Denial, Principal, Via};
 use quorate_protocol::command::{Answer, Command, CursorChange, ShardCommand};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{
@@ -17,22 +17,17 @@ use quorate_protocol::rpc::source::SourceResponse;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use quorate_store::{Action, Store};
+use quorate_transport::admission::account::{Account, Urgency, accounts};
 use quorate_transport::admission::audit;
-use quorate_transport::admission::budget::{Budget, Held, PerKey};
+use quorate_transport::admission::audit::Origin;
+use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::limits;
 use quorate_transport::listen::own_node::ShardsReadCall;
 use quorate_transport::{KnownCluster, OwnNode, Responder};
 
 use super::Config;
 use super::meter::{Meter, PendingRequest};
 use crate::driver::Driver;
-
-/// The maximum memory for one user's outstanding calls, across all connections and gateways. Further calls are refused
-/// as busy.
-const USER_BYTES_MAX: usize = 64 << 20;
-
-/// The minimum size at which a call is charged to its user's memory budget. This limits a user to 8,192 outstanding
-/// calls, which is an eighth of the capacity of a node's queues.
-const CALL_BYTES_MIN: usize = 8 << 10;
 
 /// The maximum number of changes of one command that the audit log lists.
 const AUDITED_MAX: usize = 8;
@@ -105,6 +100,13 @@ impl ReplyTo {
         }
     }
 
+    fn origin(&self) -> &Origin {
+        match self {
+            Self::Client(to) => to.origin(),
+            Self::Observer(to) => to.origin(),
+        }
+    }
+
     fn send(self, response: KvResponse) {
         match self {
             Self::Client(to) => to.send(response),
@@ -120,7 +122,7 @@ pub(super) struct ClientCall {
     author: Author,
     /// The text to write to the audit log if the request is applied.
     audited: Option<String>,
-    _share: Option<Held>,
+    _charge: Option<(Arc<Account>, Held)>,
 }
 
 /// The time for which a count of the cursors is cached. Any client can request the status, and counting reads all
@@ -129,8 +131,6 @@ const CURSORS_COUNTED_FOR: Duration = Duration::from_secs(1);
 
 /// The state that a process keeps for all its clients.
 pub(super) struct Clients {
-    /// The memory that each user's pending calls use.
-    budgets: PerKey<Option<Name>, Budget>,
     /// The last count of the cursors for the status, and its time.
     cursor_counts: (Instant, CursorCounts),
     cluster: KnownCluster,
@@ -145,18 +145,10 @@ impl Clients {
         let Config { cluster, own, data, may_be_shard, .. } = config.clone();
         let servers = Servers(config.servers.iter().take(SERVERS_MAX).cloned().collect());
         let cursor_counts = (Instant::now(), CursorCounts::default());
-        Self {
-            budgets: PerKey::default(),
-            cursor_counts,
-            cluster,
-            own,
-            data,
-            may_be_shard,
-            servers,
-        }
+        Self { cursor_counts, cluster, own, data, may_be_shard, servers }
     }
 
-    /// Charges a call to its user's budget. Returns `None` if the call was refused or dropped.
+    /// Accepts a call. Returns `None` if the call was refused or dropped.
     pub(super) fn admit(
         &mut self,
         author: &Author,
@@ -187,12 +179,14 @@ impl Clients {
             caller.send(refusal);
             return None;
         }
-        let mut share = None;
-        if author.who.is_limited() {
-            let budget: Arc<Budget> =
-                self.budgets.get(author.who.account(), || Budget::new(USER_BYTES_MAX));
-            share = budget.try_hold(bytes.max(CALL_BYTES_MIN));
-            if share.is_none()
+        let mut charge = None;
+        // A direct call has been charged by its connection.
+        if author.via != Via::Direct && author.who.is_limited() {
+            let account = accounts().of(&author.who, caller.origin().ip());
+            let is_renewal = matches!(request, KvRequest::KeepAlive { .. });
+            let urgency = if is_renewal { Urgency::Urgent } else { Urgency::Ordinary };
+            charge = account.run(bytes.max(limits().call_bytes), urgency).map(|it| (account, it));
+            if charge.is_none()
                 && let Some(refusal) = request.refusal(Refused::Busy)
             {
                 meter.answered(asked, &refusal);
@@ -203,7 +197,7 @@ impl Clients {
         let caller = match (request, caller) {
             (KvRequest::ReadShards { txn, .. }, ReplyTo::Client(responder)) => {
                 let who = author.who.clone();
-                self.own.read_shards(ShardsReadCall { txn: txn.clone(), who, responder, share });
+                self.own.read_shards(ShardsReadCall { txn: txn.clone(), who, responder, charge });
                 return None;
             }
             (_, caller) => caller,
@@ -213,7 +207,7 @@ impl Clients {
             asked,
             author: author.clone(),
             audited: audited(request),
-            _share: share,
+            _charge: charge,
         })
     }
 
@@ -247,7 +241,7 @@ impl Clients {
             }
             KvResponse::Change(ChangeReply::Applied { answer: Answer::Txn(_), .. }) => {
                 if let Some(what) = audited {
-                    tracing::info!(target: AUDIT, %who, what, "changed");
+                    audit::change(caller.origin(), &who, "changed", &what);
                 }
             }
             _ => {}
@@ -256,7 +250,10 @@ impl Clients {
         let Some(Refused::Denied(denial)) = response.refused() else {
             return caller.send(response);
         };
-        audit::refusal(&who, format_args!("denied: {}", denial.brief()));
+        // A gateway logs its own denials, because only it knows the client's address.
+        if via != Via::Gateway {
+            audit::refusal(caller.origin(), &who, format_args!("denied: {}", denial.brief()));
+        }
         match (denial, caller) {
             // The login has ended, so close the connection. The client logs in again on its next connection.
             (Denial::LoginEnded { .. }, ReplyTo::Client(to)) if via == Via::Direct => {

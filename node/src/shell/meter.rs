@@ -12,6 +12,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
 use quorate_store::Store;
 use quorate_transport::Traced as _;
+use quorate_transport::admission::limits::limits;
 
 use crate::core::event::Ticket;
 
@@ -141,7 +142,7 @@ impl Meter {
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
-            state_bytes_max: super::memory::state_bytes_max(),
+            state_bytes_max: limits().state_bytes,
             ..self.meters.clone()
         }
     }

@@ -29,7 +29,6 @@ mod gateways;
 mod inbox;
 mod job_thread;
 mod log_thread;
-mod memory;
 mod meter;
 pub(crate) mod open;
 mod process;
@@ -60,6 +59,7 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory, Registration};
+use quorate_transport::admission::limits::limits;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::essential;
 use quorate_transport::wire::trace_context;
@@ -209,7 +209,7 @@ impl Process for Node {
         let initial = InitialState {
             node: Core::new(myself, Settings::default(), found),
             store: state,
-            state_bytes_max: memory::state_bytes_max(),
+            state_bytes_max: limits().state_bytes,
             log_bytes: log.bytes(),
             part_bytes: PART_BYTES,
             supported_version: config.supported_version,
@@ -556,7 +556,7 @@ impl Node {
     /// Logs an error once the state outgrows this machine, before it begins to swap.
     fn watch_memory(&mut self) {
         let bytes = self.driver.store().map_or(0, quorate_store::Store::bytes) as u64;
-        let max = memory::state_bytes_max();
+        let max = limits().state_bytes;
         let is_short = bytes > max;
         if is_short && !self.is_short_of_memory {
             let takes_mib = bytes >> 20;

@@ -24,6 +24,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Registration, View};
 use quorate_store::Store;
+use quorate_transport::admission::limits::limits;
 use quorate_transport::dial::leader::RegistryLink;
 use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
@@ -37,7 +38,7 @@ use super::clients::{ClientCall, Host, ReplyTo};
 use super::directory::{DataDirectory, OBSERVER};
 use super::inbox::{Inbox, Input};
 use super::process::{self, Process, Shell};
-use super::{BURST_MAX, Config, Error, gateways, memory, open};
+use super::{BURST_MAX, Config, Error, gateways, open};
 use crate::driver::PART_BYTES;
 use crate::observer::{self, CallFailed, Driver, InitialState, Output, Purpose};
 
@@ -148,7 +149,7 @@ impl Process for Observer {
                 .unwrap_or_else(|| config.own.address().to_owned()),
             news,
             store,
-            state_bytes_max: memory::state_bytes_max(),
+            state_bytes_max: limits().state_bytes,
             part_bytes: PART_BYTES,
             supported_version: config.supported_version,
         };

@@ -77,7 +77,7 @@ fn serve<Req: Message, Resp: Message, D: Send + 'static>(
     input: impl Fn(Req, Responder<Resp>) -> Input<D> + Send + Sync + 'static,
 ) {
     let inbox = inbox.clone();
-    let address = accepted.address();
+    let address = accepted.origin();
     let connection = accepted.into_connection::<Req, Resp>();
     connections.spawn(async move {
         let take = |request, responder| inbox.put(input(request, responder));

@@ -27,7 +27,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Name, Principal};
+use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::registry::{
     Authority, RegistryError, RegistryRequest, RegistryResponse,
@@ -301,7 +301,7 @@ async fn serve<Req: Message, Resp: Message>(
     accepted: Accepted,
     inbox: Inbox<Req, Resp>,
 ) -> Service {
-    let address = accepted.address();
+    let address = accepted.origin();
     let service = accepted.service();
     let caller = Dialer { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
     let connection = accepted.into_connection::<Req, Resp>();
@@ -336,7 +336,7 @@ impl PendingCall {
             found.use_public_addresses(nodes);
         }
         if let Some((who, what)) = self.audited.filter(|_| answer.error().is_none()) {
-            info!(target: AUDIT, %who, what, "changed");
+            audit::change(self.responder.origin(), &who, "changed", &what);
         }
         self.responder.send(answer);
     }
@@ -401,6 +401,7 @@ impl Shell {
             && let Some(refusal) = request.refusal()
         {
             audit::refusal(
+                responder.origin(),
                 who,
                 format_args!(
                     "denied a call to the registry: {who} lacks the permission {needed:?}"

@@ -91,7 +91,7 @@ async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
         matches!(answer.error(), Some(RegistryError::Denied { .. }))
     };
     assert!(is_denied(RegistryRequest::CheckIn { node: NodeId(1) }).await);
-    let change = SettingChange { name: "client_rate".to_owned(), value: "5".to_owned() };
+    let change = SettingChange { name: "key_bytes_max".to_owned(), value: "995B".to_owned() };
     assert!(!is_denied(RegistryRequest::Set { change }).await);
 }
 

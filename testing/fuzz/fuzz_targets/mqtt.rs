@@ -20,6 +20,7 @@ use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
+use quorate_transport::admission::budget::Budget;
 use rmqtt_codec::v5::Packet;
 
 /// The time between two packets.
@@ -39,7 +40,7 @@ impl Gateway {
         let mirror = Mirror::load("mqtt/".to_owned(), &[], revision);
         // The limits are small, so that an input can reach both.
         let log_keep = Millis(20 * STEP_MS);
-        let limits = Limits { log_bytes_max: 4 << 10, log_keep, user_bytes_max: 1 << 20 };
+        let limits = Limits { log_bytes_max: 4 << 10, log_keep, user_bytes_max: 1 << 20, queued_bytes_max: 64 << 20 };
         let broker = Broker::new(NodeId(1), LeaseId(1), mirror, limits, Counts::default());
         let clock = Clock::default();
         Self { broker, codecs: BTreeMap::new(), clock, items: BTreeMap::new(), revision }
@@ -180,7 +181,8 @@ fuzz_target!(|data: &[u8]| {
             let address = ([127, 0, 0, 1], 1).into();
             let version = codec.version();
             let limits = Default::default();
-            let hello = Hello { who, address, version, connect, limits };
+            let subscription_memory = Budget::new(64 << 20).into();
+let hello = Hello { who, address, version, connect, limits, subscription_memory };
             gateway.codecs.insert(id, codec);
             gateway.step(Input::Connected(id, Box::new(hello)));
         } else if let Some(codec) = gateway.codecs.get_mut(&id).filter(|_| is_open) {

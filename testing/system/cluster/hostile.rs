@@ -20,7 +20,7 @@ use quorate_protocol::record::Value;
 use quorate_protocol::rpc::kv::{KvRequest, Read};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::since::PROTOCOL_VERSION;
-use quorate_transport::wire::connection_limit::QUEUED_ANSWER_BYTES_MAX;
+use quorate_transport::admission::limits::CONNECTION_BYTES_MAX;
 use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::{FRAME_BYTES_MAX, Service};
 use serde::Serialize;
@@ -281,7 +281,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
 #[test]
 fn answers_beyond_the_queue_of_a_connection_all_arrive() {
     /// The number of parallel reads. Their responses total several times the size of a connection's queue.
-    const READS: usize = 4 * QUEUED_ANSWER_BYTES_MAX / VALUE_BYTES;
+    const READS: usize = 4 * CONNECTION_BYTES_MAX / VALUE_BYTES;
     const KEYS: usize = 8;
     block_on(async {
         let cluster = Cluster::start(3).await;

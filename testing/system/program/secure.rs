@@ -17,7 +17,8 @@ use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{Change, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
-use quorate_transport::listen::port::{HANDSHAKES_MAX, Visitor};
+use quorate_transport::admission::limits::limits;
+use quorate_transport::listen::port::Visitor;
 use quorate_transport::tls::MACHINE_NAME;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 
@@ -189,17 +190,14 @@ fn garbage_and_replayed_handshakes_do_nothing() {
         // The server must send no more than its half of a TLS handshake.
         assert!(answer.len() < 4_096, "{} bytes", answer.len());
         // The rejection must be logged even though the test keeps the connection open.
-        machine.wait_for_audit(
-            &format!("rejected a connection from {}", stream.local_addr().unwrap()),
-            1,
-        );
+        machine.wait_for_audit(&format!("address={} ", stream.local_addr().unwrap()), 1);
     }
     machine.run_ok("machine", &["write", "k", "v"]);
 }
 
 /// Opens one more connection than the limit on concurrent handshakes, and sends nothing.
 fn silent_connections(address: &str) -> Vec<TcpStream> {
-    (0..=HANDSHAKES_MAX).map(|_| TcpStream::connect(address).unwrap()).collect()
+    (0..=limits().native.handshakes).map(|_| TcpStream::connect(address).unwrap()).collect()
 }
 
 #[test]
@@ -208,10 +206,7 @@ fn silent_connections_lock_nobody_out() {
     let silent = [machine.server.clone(), machine.node()].map(|at| silent_connections(&at));
     machine.run_ok("machine", &["write", "k", "v"]);
     for oldest in silent.iter().map(|silent| silent[0].local_addr().unwrap()) {
-        machine.wait_for_audit(
-            &format!("rejected a connection from {oldest}: too many handshakes"),
-            1,
-        );
+        machine.wait_for_audit(&format!("handshakes are in progress address={oldest} "), 1);
     }
 }
 
@@ -230,10 +225,11 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     tokio::spawn(quorate_transport::listen::port::serve_each(
         listener,
         machine.credentials("machine").tls,
-        1,
+        limits().http,
         serve,
     ));
-    let silent = silent_connections(&address);
+    let at = address.clone();
+    let silent = tokio::task::spawn_blocking(move || silent_connections(&at)).await.unwrap();
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let hello = Hello::new(Service::Kv, ClusterId::default());
     // Nothing responds to the hello. Only the preceding TLS handshake matters.
@@ -468,7 +464,7 @@ fn a_server_outside_the_registry_sends_an_operator_to_the_leader() {
     fleet.start(1, 1, &MACHINE_TLS);
     wait_until("it runs", || fleet.log(1).contains("registered"));
     let as_root = ["--tls", "quorate-certs/root", "--server", &fleet.addresses[1]];
-    fleet.run_ok(&[&["settings", "set", "client_rate", "9"][..], &as_root].concat());
+    fleet.run_ok(&[&["settings", "set", "key_bytes_max", "999B"][..], &as_root].concat());
     fleet.run_ok(&[&["machine", "add", &fleet.addresses[1]][..], &as_root].concat());
 }
 

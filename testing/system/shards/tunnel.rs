@@ -67,7 +67,7 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
             as_root(&format!("read app/1/k --via {}", node_beside(server).unwrap()));
             as_root("lock app/2/lock -- true");
             as_root(&format!("backup backup-{round}"));
-            as_root(&format!("settings set client_rate {}", 100_000 + round));
+            as_root(&format!("settings set key_bytes_max {}B", 1_000 + round));
             as_root(&format!("shard move 2 --prefix moved/{round}/"));
             as_root("shard list");
             let doctor = command(fleet, &tunnel, "doctor").env("QUORATE_TLS", &root).output();

@@ -2,54 +2,60 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::Message;
+use crate::admission::account::accounts;
+use crate::admission::audit::{self, Origin};
+use crate::admission::budget::{Budget, PerKey};
+use crate::admission::dialer::Dialer;
+use crate::admission::limits::{MACHINE_CONNECTIONS_MAX, PortLimits, SHORT_BYTES_MAX, limits};
+use crate::admission::owner::Source;
+use crate::admission::table::{Full, Slot, Table};
+use crate::admission::turns::Turns;
 use crate::cluster::KnownCluster;
-use crate::listen::port::{AcceptError, Port, REVOKED, in_time, secure};
-use crate::listen::relayed::{ConnectionOrigin, Handshakes};
 use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::relay::forward::Relay;
 use crate::relay::{self, Target};
 use crate::service::Service;
-use crate::tls::socket::{move_here, tcp_of};
+use crate::tls::socket::{certificate_of, move_here, tcp_of};
 use crate::tls::{Socket, into_tcp};
-use crate::wire::connection::ServerConnection;
-use crate::wire::connection_limit::{
-    CLIENT_CONNECTIONS_MAX, ConnectionLimit, ConnectionSlot, PEER_CONNECTIONS_MAX, ViaRelay,
-};
+use crate::wire::connection::{READ_CHUNK_BYTES, ServerConnection};
 use crate::wire::hello::{self, Hello, HelloError, HelloPolicy, Route, Status, version_mismatch};
-use crate::wire::rate_limit::RateLimit;
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::{PROTOCOL_VERSION, supports};
-
-const BUSY: &str = "there are too many connections";
 
 /// A callback that looks up a user in the state and sends the user's record. It drops the sender if the state is not
 /// ready yet.
 pub type Users = Box<dyn Fn(Name, oneshot::Sender<Option<User>>) + Send + Sync>;
 
-/// A [`Port`] for our own protocol.
+/// A port for our own protocol. It accepts connections only while [`accept`](Self::accept) is polled. Dropping it
+/// closes the port, and aborts the handshakes.
 pub struct Listener {
-    port: Port<Outcome>,
-    relayed: Handshakes<Result<Outcome, AcceptError>>,
+    port: Port,
+    handshakes: JoinSet<Result<Outcome, AcceptError>>,
+    /// For each relay, the connections that come through it.
+    relayed: PerKey<IpAddr, Table>,
     acceptor: Arc<Acceptor>,
 }
 
 /// Decides which dialers to accept. All handshakes share one acceptor.
 struct Acceptor {
     policy: HelloPolicy,
-    clients: Arc<ConnectionLimit>,
-    peers: Arc<ConnectionLimit>,
+    turns: Arc<Turns<Source>>,
+    /// The number of connections from other machines.
+    machines: Arc<Budget>,
     users: OnceLock<Users>,
     relay: OnceLock<Relay>,
 }
@@ -58,11 +64,11 @@ struct Acceptor {
 #[derive(Debug)]
 enum DialPurpose {
     /// The dialer wants to make calls, with this identity.
-    Calls(ConnectionSlot, Principal),
+    Calls(Principal, Dialer),
     /// The dialer wants to be relayed to this target.
     Relay(Target),
     /// The dialer is a relay that forwards a client's connection to this process. The fields are the client's address,
-    /// and this process's [share](Via::share) of the relay's connections.
+    /// and this process's share of the relay's connections.
     Relayed((SocketAddr, usize)),
 }
 
@@ -72,7 +78,12 @@ enum Outcome {
     Accepted(Box<Accepted>),
     PassedToRelay,
     /// The handshake of a relayed client follows on this connection.
-    Relayed(TcpStream, ConnectionOrigin),
+    Relayed {
+        stream: TcpStream,
+        origin: Origin,
+        relay: IpAddr,
+        share: usize,
+    },
 }
 
 impl Listener {
@@ -98,15 +109,15 @@ impl Listener {
         cluster: KnownCluster,
         disk_id: DiskId,
     ) -> Self {
+        let port = Port::new(port, limits().native);
         let acceptor = Arc::new(Acceptor {
             policy: HelloPolicy { cluster, disk_id, served },
-            clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
-            peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
+            turns: Arc::clone(&port.turns),
+            machines: Arc::new(Budget::new(MACHINE_CONNECTIONS_MAX)),
             users: OnceLock::new(),
             relay: OnceLock::new(),
         });
-        // No grace period: heartbeats must not queue behind unauthenticated clients, and our own dialers retry.
-        Self { port: Port::new(port, Duration::ZERO), relayed: Handshakes::new(), acceptor }
+        Self { port, handshakes: JoinSet::new(), relayed: PerKey::default(), acceptor }
     }
 
     /// Lets clients log in with the passwords of these users.
@@ -138,19 +149,50 @@ impl Listener {
     /// An error concerns only one connection, so call this function again. The listener continues, after a pause if the
     /// operating system failed to accept.
     pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
-        let handshake = |stream, origin| Arc::clone(&self.acceptor).handshake(stream, origin);
-        let direct = |stream, address| handshake(stream, ConnectionOrigin { address, relay: None });
         loop {
             let outcome = tokio::select! {
-                outcome = self.port.accept(direct) => outcome,
-                Some(outcome) = self.relayed.next() => outcome,
+                Some(Ok(outcome)) = self.handshakes.join_next() => outcome?,
+                accepted = self.port.accept() => {
+                    let (stream, origin, slot) = accepted?;
+                    self.start(stream, origin, slot);
+                    continue;
+                }
             };
-            match outcome? {
+            match outcome {
                 Outcome::Accepted(accepted) => return Ok(*accepted),
                 Outcome::PassedToRelay => {}
-                Outcome::Relayed(tcp, origin) => self.relayed.start(origin, handshake(tcp, origin)),
+                Outcome::Relayed { stream, origin, relay, share } => {
+                    let slot = self.take_relayed_slot(origin, relay, share);
+                    self.start(
+                        stream,
+                        origin,
+                        slot.map_err(|full| AcceptError::new(origin, full))?,
+                    );
+                }
             }
         }
+    }
+
+    /// A relay cannot tell users apart, so each of its targets stays below its share of the relay and chooses which
+    /// connections to close. A quarter of the share is left for the relay's dials.
+    fn take_relayed_slot(&self, origin: Origin, relay: IpAddr, share: usize) -> Result<Slot, Full> {
+        let limits = PortLimits::new(share / 4, share / 2);
+        let of_relay = self.relayed.get(relay, || Table::new(limits));
+        // The share shrinks when the cluster grows.
+        of_relay.set_limits(limits);
+        let mut slot = of_relay.take(origin, Instant::now())?;
+        slot.join(&self.port.table).map(|()| slot)
+    }
+
+    fn start(&mut self, stream: TcpStream, origin: Origin, slot: Slot) {
+        let acceptor = Arc::clone(&self.acceptor);
+        self.handshakes.spawn(async move {
+            tokio::select! {
+                biased;
+                () = slot.evicted() => Err(AcceptError::new(origin, Full)),
+                outcome = acceptor.handshake(stream, origin, slot) => outcome,
+            }
+        });
     }
 }
 
@@ -162,28 +204,26 @@ impl fmt::Debug for Listener {
 
 impl Acceptor {
     async fn handshake(
-        self: Arc<Self>,
+        &self,
         stream: TcpStream,
-        origin: ConnectionOrigin,
+        origin: Origin,
+        slot: Slot,
     ) -> Result<Outcome, AcceptError> {
-        let cluster = &self.policy.cluster;
-        let tls = cluster.credentials().tls.as_deref();
-        let (mut stream, peer) = secure(stream, origin, tls).await?;
-        let answering = self.answer_hello(&mut stream, origin, peer);
+        let tls = self.policy.cluster.credentials().tls.as_deref();
+        let (mut stream, peer) = secure(stream, origin, tls, &self.turns).await?;
+        let origin = Origin { certificate: certificate_of(&stream), ..origin };
+        let answering = self.answer_hello(&mut stream, origin, peer, slot);
         let (hello, purpose) = in_time(origin, answering).await??;
-        let (slot, peer) = match purpose {
-            DialPurpose::Calls(slot, peer) => (slot, peer),
+        let (peer, dialer) = match purpose {
+            DialPurpose::Calls(peer, dialer) => (peer, dialer),
             DialPurpose::Relay(target) => {
-                let relay = self.relay.get().expect("the service needs a relay");
-                relay.take(stream, origin.address, target);
+                self.relay.get().expect("the service needs a relay").take(stream, origin, target);
                 return Ok(Outcome::PassedToRelay);
             }
             DialPurpose::Relayed((address, share)) => {
-                let origin = ConnectionOrigin {
-                    address,
-                    relay: Some(ViaRelay { address: origin.address, share }),
-                };
-                return Ok(Outcome::Relayed(into_tcp(stream), origin));
+                let relay = origin.ip();
+                let origin = Origin { relay: origin.address, ..Origin::at(address) };
+                return Ok(Outcome::Relayed { stream: into_tcp(stream), origin, relay, share });
             }
         };
         if origin.relay.is_some() {
@@ -191,18 +231,16 @@ impl Acceptor {
             // and the connection would keep its slot at the relay.
             SockRef::from(tcp_of(&stream)).set_linger(Some(Duration::ZERO))?;
         }
-        // Observers are not rate limited, because each observer limits its own clients.
-        let is_client = peer != Principal::Machine && hello.service != Service::Source;
-        let rate_limit = is_client.then(|| RateLimit::new(cluster.clone()));
-        Ok(Outcome::Accepted(Box::new(Accepted { hello, origin, stream, slot, peer, rate_limit })))
+        Ok(Outcome::Accepted(Box::new(Accepted { hello, stream, peer, dialer })))
     }
 
     /// Reads a dialer's hello, answers it, and lets the dialer log in.
     async fn answer_hello(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: ConnectionOrigin,
+        dialer: Origin,
         peer: Option<Principal>,
+        slot: Slot,
     ) -> Result<(Hello, DialPurpose), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(
@@ -226,15 +264,16 @@ impl Acceptor {
         let is_server = theirs.service == Service::RegistryMember
             && dialer.relay.is_none()
             && peer.clone().is_some_and(|peer| self.is_machine(&theirs, peer));
+        let mut slot = Some(slot);
         let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
-            // A client that logs in gets its connection slot only after the password check, so that a wrong password
-            // cannot evict other connections.
+            // A client that logs in stays a handshake until its password is checked, so that a wrong password cannot
+            // evict other connections.
             let logs_in = theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv;
             if logs_in || request.is_some() {
                 return Ok(request);
             }
-            let slot = self.take_slot(theirs.service, &peer, dialer).ok_or(Status::Busy)?;
-            Ok(Some(DialPurpose::Calls(slot, peer)))
+            let slot = slot.take().expect("it is used once");
+            self.begin_calls(theirs.service, peer, dialer, slot).map(Some).map_err(|_| Status::Busy)
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
         let judged = judged.map_err(|status| {
@@ -246,7 +285,7 @@ impl Acceptor {
         self.policy.reply(stream, &theirs, status, self.cluster_for(&theirs)).await?;
         let purpose = match judged? {
             Some(purpose) => purpose,
-            None => self.log_in(stream, dialer).await?,
+            None => self.log_in(stream, dialer, slot.expect("it was kept for the login")).await?,
         };
         Ok((theirs, purpose))
     }
@@ -272,7 +311,7 @@ impl Acceptor {
     fn admit(
         &self,
         theirs: &Hello,
-        dialer: ConnectionOrigin,
+        dialer: Origin,
         peer: Option<Principal>,
     ) -> Result<Principal, Status> {
         let route = match dialer.relay {
@@ -299,7 +338,8 @@ impl Acceptor {
     async fn log_in(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: ConnectionOrigin,
+        dialer: Origin,
+        slot: Slot,
     ) -> Result<DialPurpose, AcceptError> {
         let name = hello::read_name(stream).await?;
         let cluster = self.policy.cluster.id();
@@ -320,11 +360,11 @@ impl Acceptor {
         let mut key = PasswordKey([0; 32]);
         stream.read_exact(&mut key.0).await?;
         let who = name.clone().zip(user).and_then(|(name, user)| key.log_in(name, &user));
-        let (status, outcome) = match who
-            .map(|who| (self.take_slot(Service::Kv, &who, dialer), who))
-        {
-            Some((Some(slot), who)) => (Status::Welcome, Ok(DialPurpose::Calls(slot, who))),
-            Some((None, _)) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
+        let (status, outcome) = match who {
+            Some(who) => match self.begin_calls(Service::Kv, who, dialer, slot) {
+                Ok(calls) => (Status::Welcome, Ok(calls)),
+                Err(full) => (Status::Busy, Err(AcceptError::new(dialer, full))),
+            },
             None => {
                 let name = name.as_ref().map_or("with an invalid name", Name::as_str);
                 let wrong = AcceptError::audit(dialer, format!("wrong password for user {name}"));
@@ -337,20 +377,39 @@ impl Acceptor {
         outcome
     }
 
-    fn take_slot(
+    /// Ends the handshake of an identified dialer, and gives its connection the resources of that identity.
+    fn begin_calls(
         &self,
         service: Service,
-        who: &Principal,
-        dialer: ConnectionOrigin,
-    ) -> Option<ConnectionSlot> {
-        let is_peer = service.is_for_peers() || service == Service::RegistryMember;
-        let limit = if is_peer { &self.peers } else { &self.clients };
-        limit.take_via(service, who, dialer.relay)
+        who: Principal,
+        origin: Origin,
+        slot: Slot,
+    ) -> Result<DialPurpose, Full> {
+        let mut dialer = Dialer::default();
+        dialer.origin = origin;
+        if who == Principal::Machine || service.is_for_peers() || service == Service::RegistryMember
+        {
+            dialer.machine_slot = Some(self.machines.try_hold(1).ok_or(Full)?);
+            return Ok(DialPurpose::Calls(who, dialer));
+        }
+        if who != Principal::Unauthenticated {
+            slot.log_in(&who)?;
+            audit::login(&origin, &who, format_args!("connected to the {service} service"));
+        }
+        // An observer charges its own clients.
+        if who != Principal::Observer && service != Service::Source {
+            let call_bytes = if who.is_limited() { limits().call_bytes } else { SHORT_BYTES_MAX };
+            dialer = dialer.charged_to(accounts().of(&who, origin.ip()), call_bytes);
+        }
+        dialer.rivals =
+            (who == Principal::Unauthenticated).then(|| slot.compete(&dialer.responses));
+        dialer.slot = Some(slot);
+        Ok(DialPurpose::Calls(who, dialer))
     }
 }
 
 /// The error for a dialer that is refused with this status.
-fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptError {
+fn refusal(dialer: Origin, status: Status, theirs: &Hello) -> AcceptError {
     let audit = |why| AcceptError::audit(dialer, why);
     let why = match status {
         Status::NotMachine => return audit("the peer has no machine certificate"),
@@ -372,7 +431,7 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
             "this process has not registered yet, and does not accept peers until it has"
         }
         Status::NoCluster => "the peer did not send a cluster id",
-        Status::Busy => BUSY,
+        Status::Busy => &Full.to_string(),
         Status::NotServed | Status::Welcome | Status::WrongPassword => {
             "the peer asked for a service that this process does not provide"
         }
@@ -384,11 +443,9 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
 #[derive(Debug)]
 pub struct Accepted {
     hello: Hello,
-    origin: ConnectionOrigin,
     stream: Socket,
-    slot: ConnectionSlot,
     peer: Principal,
-    rate_limit: Option<RateLimit>,
+    dialer: Dialer,
 }
 
 impl Accepted {
@@ -398,17 +455,16 @@ impl Accepted {
         self.hello.service
     }
 
-    /// The dialer's address. For a relayed connection, this is the client's address as the relay saw it.
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.origin.address
+    pub fn origin(&self) -> Origin {
+        self.dialer.origin
     }
 
     /// Returns whether the connection comes through a relay. A relayed connection must not get a machine's permissions,
     /// even without TLS.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
-        self.origin.relay.is_some()
+        self.dialer.origin.relay.is_some()
     }
 
     /// The dialer's identity.
@@ -421,8 +477,11 @@ impl Accepted {
     #[must_use]
     pub fn into_connection<Req: Message, Resp: Message>(self) -> ServerConnection<Req, Resp> {
         let mut connection = ServerConnection::new(self.stream, self.hello);
-        connection.slot = Some(self.slot);
-        connection.rate_limit = self.rate_limit;
+        connection.dialer = self.dialer;
+        if self.peer == Principal::Unauthenticated {
+            // Nothing that needs no login is longer.
+            connection.limit_frames(READ_CHUNK_BYTES);
+        }
         connection
     }
 
@@ -434,26 +493,30 @@ impl Accepted {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
-    use std::task::{Context, Waker};
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::hello::HELLO_BYTES;
     use super::*;
     use quorate_protocol::since::PROTOCOL_VERSION_MIN;
 
-    const DIALER: ConnectionOrigin = ConnectionOrigin {
-        address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)),
-        relay: None,
-    };
+    fn origin() -> Origin {
+        Origin::at(([127, 0, 0, 1], 1).into())
+    }
+
+    fn slot(table: &Arc<Table>) -> Slot {
+        table.take(origin(), Instant::now()).unwrap()
+    }
+
+    fn table() -> Arc<Table> {
+        Arc::new(Table::new(PortLimits::new(1, 1)))
+    }
 
     fn local() -> Acceptor {
         let cluster = KnownCluster::new(ClusterId(1));
         Acceptor {
             policy: HelloPolicy { cluster, disk_id: DiskId(3), served: Service::OF_NODE },
-            clients: ConnectionLimit::new(1, true),
-            peers: ConnectionLimit::new(1, false),
+            turns: Arc::new(Turns::new(1, 1)),
+            machines: Arc::new(Budget::new(2)),
             users: OnceLock::new(),
             relay: OnceLock::new(),
         }
@@ -463,10 +526,19 @@ mod tests {
 
     /// Sends `bytes` as a dialer. Returns the outcome, and the answer's version, status and cluster.
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
+        dial_into(&table(), local, bytes).await
+    }
+
+    async fn dial_into(
+        table: &Arc<Table>,
+        local: &Acceptor,
+        bytes: &[u8],
+    ) -> (Outcome, Option<(u16, u8, u128)>) {
         let (mut dialer, mut acceptor) = duplex(1024);
         dialer.write_all(bytes).await.unwrap();
-        let answering = local.answer_hello(&mut acceptor, DIALER, Some(Principal::Unknown));
-        let outcome = in_time(DIALER, answering).await.flatten();
+        let answering =
+            local.answer_hello(&mut acceptor, origin(), Some(Principal::Unknown), slot(table));
+        let outcome = in_time(origin(), answering).await.flatten();
         drop(acceptor);
         let mut answer = Vec::new();
         dialer.read_to_end(&mut answer).await.unwrap();
@@ -554,21 +626,25 @@ mod tests {
     async fn clients_cannot_lock_the_cluster_out() {
         let local = local();
         let client = from(Service::Kv, 1).encode(Status::Welcome);
-        let slot = async || match dial(&local, &client).await.0 {
-            Ok((_, DialPurpose::Calls(slot, _))) => slot,
+        let table = table();
+        let connect = async |hello: &[u8]| match dial_into(&table, &local, hello).await.0 {
+            Ok((_, DialPurpose::Calls(_, dialer))) => dialer,
             other => panic!("{other:?}"),
         };
-        let idle = slot().await;
+        let machine = Hello { flags: Hello::IS_MACHINE, ..from(Service::Kv, 1) };
+        let machine = connect(&machine.encode(Status::Welcome)).await;
+        assert!(machine.slot.is_none() && machine.account.is_none());
+        let idle = connect(&client).await.slot.unwrap();
         // An idle connection can be evicted. A connection with an unanswered call cannot.
-        let held = slot().await;
-        assert!(idle.is_evicted(&Context::from_waker(Waker::noop())));
-        held.begin_call(1);
-        let (outcome, answer) = dial(&local, &client).await;
+        let held = connect(&client).await.slot.unwrap();
+        assert!(idle.is_evicted());
+        held.begin_requests(1);
+        let (outcome, answer) = dial_into(&table, &local, &client).await;
         assert_refused(outcome, "too many connections");
         assert_eq!(answer, Some((PROTOCOL_VERSION, 4, 1)));
-        assert!(dial(&local, &peer(Service::Replica).encode(Status::Welcome)).await.0.is_ok());
+        connect(&peer(Service::Replica).encode(Status::Welcome)).await;
         drop(held);
-        assert!(dial(&local, &client).await.0.is_ok());
+        connect(&client).await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -584,7 +660,9 @@ mod tests {
         assert_refused(dial(&local, b"").await.0, "no handshake within");
         let (dialer, mut acceptor) = duplex(1024);
         drop(dialer);
-        let outcome = local.answer_hello(&mut acceptor, DIALER, Some(Principal::Unknown)).await;
+        let outcome = local
+            .answer_hello(&mut acceptor, origin(), Some(Principal::Unknown), slot(&table()))
+            .await;
         assert_refused(outcome, "closed the connection");
     }
 }

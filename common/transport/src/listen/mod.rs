@@ -1,7 +1,7 @@
 //! The accepting side of a connection.
 //!
 //! * [`port`]: accepts connections, for any protocol; [`devices`]: the same for large numbers of slow devices.
-//! * [`accept`]: answers the hello of Quorate's own protocol; `relayed`: the same for clients behind a relay.
+//! * [`accept`]: answers the hello of Quorate's own protocol, also for clients behind a relay.
 //! * [`serve`]: passes a connection's requests to an inbox, and sends the responses.
 //! * [`own_node`]: calls from a gateway to the node of its own process.
 //! * [`browser`]: protects the HTTP ports against cross-site requests.
@@ -9,7 +9,6 @@
 pub mod port;
 #[cfg(feature = "devices")]
 pub mod devices;
-mod relayed;
 pub mod accept;
 pub mod serve;
 pub mod own_node;

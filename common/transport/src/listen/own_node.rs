@@ -1,10 +1,10 @@
 //! In-process calls from a gateway to the node of its own process, without a socket.
 //!
-//! Calls behave as they do on a connection, with the same limit on unread responses, and the caller counts as a
+//! Calls behave as they do on a connection, with a limit on unread responses, and the caller counts as a
 //! machine. The node also publishes its [`Standing`] here, so that a gateway does not have to poll for it.
 //!
-//! Unlike a connection, this path does not limit the number of unanswered calls. The gateway and the node enforce such
-//! a limit for each user.
+//! Unlike a connection, this path does not limit the number of unanswered calls. Each user's
+//! [account](crate::admission::account) does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +23,15 @@ use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::admission::account::Account;
+use crate::admission::audit::Origin;
 use crate::admission::budget::{Budget, Held};
+use crate::admission::limits::limits;
 use crate::dial::ConnectError;
 use crate::dial::link::CallError;
 use crate::listen::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::progress::ThreadProgress;
 use crate::sync::essential;
-use crate::wire::connection_limit::AnswerBudget;
-use crate::wire::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 
 /// The maximum number of calls, and of responses, that are forwarded in one batch.
 const BATCH_MAX: usize = 1_024;
@@ -58,8 +59,8 @@ pub struct ShardsReadCall {
     pub txn: Txn,
     pub who: Principal,
     pub responder: Responder<KvResponse>,
-    /// The call's share of its user's memory budget.
-    pub share: Option<Held>,
+    /// The call's charge, if a gateway has made it.
+    pub charge: Option<(Arc<Account>, Held)>,
 }
 
 impl ShardsReadCall {
@@ -252,8 +253,14 @@ impl OwnLink {
 /// Runs until the last clone of the link is dropped.
 async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
     let (sender, mut answered) = mpsc::unbounded_channel();
-    let budget = Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX));
-    let answers = Arc::new(ReplyQueue { sender, budget: AnswerBudget::new(budget) });
+    let budget = Arc::new(Budget::new(limits().user_bytes));
+    let answers = Arc::new(ReplyQueue {
+        sender,
+        budget,
+        account: None,
+        rivals: None,
+        origin: Origin::default(),
+    });
     // A responder always replies, if only with an error, so every caller is eventually removed from this map.
     let mut callers = BTreeMap::new();
     let mut next_id = 0;
@@ -274,7 +281,8 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
                     callers.insert(next_id, caller);
                     let encoded = postcard::serialize_with_flavor(&request, Size::default());
                     let bytes = encoded.unwrap_or_default() + request.overhead();
-                    let responder = Responder::new(next_id, bytes, deadline.into_std(), &answers);
+                    let responder =
+                        Responder::new(next_id, (bytes, None), deadline.into_std(), &answers);
                     batch.push(FromGateway::Call(request, responder));
                 }
             }

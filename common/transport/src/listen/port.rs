@@ -1,46 +1,42 @@
-//! A listening port, and the handshakes in progress on it. Quorate's own protocol, the etcd API and HTTP all accept
-//! connections through this module.
+//! A listening port. Every protocol accepts its connections through this module.
 //!
 //! A refusal is written to the audit log as soon as it is decided, because the handshake may never finish: the dialer
 //! can hang up or stall before it receives the verdict.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Display;
-use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::admission::audit;
-use crate::service::Service;
+use crate::admission::audit::{self, Origin};
+use crate::admission::limits::PortLimits;
+use crate::admission::owner::Source;
+use crate::admission::table::{Slot, Table};
+use crate::admission::turns::Turns;
+use crate::tls::socket::certificate_of;
 use crate::tls::{self, Audience, Socket, Tls};
 use crate::wire::connection::prepare;
-use crate::wire::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::wire::hello::HELLO_TIMEOUT_MS;
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 
-/// The maximum number of handshakes in progress. A further connection aborts the oldest handshake, so stalled
-/// handshakes cannot lock anyone out.
-pub const HANDSHAKES_MAX: usize = 128;
+/// The number of steps of TLS handshakes that run in one round of the runtime.
+const STEPS_MAX: usize = 8;
+
+/// The number of connections that are accepted before other tasks may run. Evicted connections close their sockets
+/// only then.
+const ACCEPTS_PER_TURN: u32 = 64;
 
 /// The timeout for each step of a handshake.
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
 /// The pause after the system failed to accept a connection (out of file descriptors, mostly).
-pub(crate) const PAUSE: Duration = Duration::from_millis(50);
-
-/// The grace period during which newer connections cannot abort a TLS handshake. Many clients reconnect at once after a
-/// restart, and they should queue instead of aborting one another.
-const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
 
@@ -62,15 +58,15 @@ impl From<String> for AcceptError {
 
 impl AcceptError {
     /// A failure that does not belong in the audit log, such as a port scan or a peer of another version.
-    pub(crate) fn new(dialer: impl Display, why: impl Display) -> Self {
+    pub(crate) fn new(dialer: Origin, why: impl Display) -> Self {
         Self::from(format!("rejected a connection from {dialer}: {why}"))
     }
 
     /// Writes a refusal to the audit log, and returns it.
-    pub(crate) fn audit(dialer: impl Display, why: impl Display) -> Self {
-        let error = Self::new(dialer, why);
-        audit::refusal(&Principal::Unauthenticated, &error);
-        error
+    pub(crate) fn audit(dialer: Origin, why: impl Display) -> Self {
+        let what = format_args!("rejected a connection: {why}");
+        audit::refusal(&dialer, &Principal::Unauthenticated, what);
+        Self::new(dialer, why)
     }
 }
 
@@ -80,94 +76,112 @@ impl From<io::Error> for AcceptError {
     }
 }
 
-/// A listening port whose handshakes produce a `T`.
-///
-/// The port accepts connections only while [`accept`](Self::accept) is polled. Dropping this value closes the port and
-/// aborts the handshakes.
+/// A listening socket, and the table of its connections.
 #[derive(Debug)]
-pub struct Port<T> {
+pub(crate) struct Port {
     pub(crate) listener: TcpListener,
-    handshakes: JoinSet<Result<T, AcceptError>>,
-    /// The handles of `handshakes`, oldest first; some may have finished.
-    handles: VecDeque<Handshake>,
-    /// The minimum age of a handshake before a new connection may abort it.
-    grace: Duration,
+    pub(crate) table: Arc<Table>,
+    /// The turns of the TLS handshakes.
+    pub(crate) turns: Arc<Turns<Source>>,
+    accepted_in_turn: u32,
     /// The end of the pause after a failure. It is stored here because callers often cancel [`accept`](Self::accept).
-    resume_at: Instant,
+    resume_at: Option<Instant>,
 }
 
-#[derive(Debug)]
-struct Handshake {
-    task: AbortHandle,
-    dialer: SocketAddr,
-    began: Instant,
-}
-
-impl<T: Send + 'static> Port<T> {
-    /// Creates a port. While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the listen
-    /// backlog.
-    #[must_use]
-    pub fn new(listener: TcpListener, grace: Duration) -> Self {
-        let handshakes = JoinSet::new();
-        let handles = VecDeque::new();
-        let resume_at = Instant::now();
-        Self { listener, handshakes, handles, grace, resume_at }
+impl Port {
+    pub(crate) fn new(listener: TcpListener, limits: PortLimits) -> Self {
+        let turns = Arc::new(Turns::new(STEPS_MAX, STEPS_MAX));
+        let table = Arc::new(Table::new(limits));
+        Self { listener, table, turns, accepted_in_turn: 0, resume_at: None }
     }
 
-    /// Starts `handshake` for each new connection, and returns the outcome of the next one that ends. Cancel-safe.
+    /// Waits for the next connection that gets a slot. Cancel-safe.
     ///
     /// # Errors
-    /// An error concerns only one connection, so call this function again. The port continues, after a pause if the
-    /// operating system failed to accept.
-    pub async fn accept<H>(
-        &mut self,
-        handshake: impl Fn(TcpStream, SocketAddr) -> H,
-    ) -> Result<T, AcceptError>
-    where
-        H: Future<Output = Result<T, AcceptError>> + Send + 'static,
-    {
+    /// Fails if the operating system fails to accept. The next call continues after a pause.
+    pub(crate) async fn accept(&mut self) -> Result<(TcpStream, Origin, Slot), AcceptError> {
+        if let Some(at) = self.resume_at {
+            sleep_until(at).await;
+            self.resume_at = None;
+        }
         loop {
-            let began = self.oldest_if_full().map(|oldest| oldest.began);
-            let at = began.map_or(self.resume_at, |began| self.resume_at.max(began + self.grace));
-            let connection = async {
-                sleep_until(at).await;
-                self.listener.accept().await
-            };
-            tokio::select! {
-                Some(done) = self.handshakes.join_next() => {
-                    // An aborted handshake has no outcome.
-                    if let Ok(outcome) = done { return outcome }
-                }
-                incoming = connection => match incoming {
-                    Ok((stream, dialer)) => {
-                        self.make_room();
-                        let task = self.handshakes.spawn(handshake(stream, dialer));
-                        self.handles.push_back(Handshake { task, dialer, began: Instant::now() });
-                    }
-                    Err(error) => {
-                        self.resume_at = Instant::now() + PAUSE;
-                        return Err(AcceptError::from(format!(
-                            "temporarily unable to accept connections: {error}; if this persists, \
-                             raise the open file limit"
-                        )));
-                    }
-                },
+            if self.accepted_in_turn == ACCEPTS_PER_TURN {
+                tokio::task::yield_now().await;
+                self.accepted_in_turn = 0;
+            }
+            let (stream, address) = self.listener.accept().await.map_err(|error| {
+                self.resume_at = Some(Instant::now() + PAUSE);
+                format!(
+                    "temporarily unable to accept connections: {error}; if this persists, raise the \
+                     open file limit"
+                )
+            })?;
+            self.accepted_in_turn += 1;
+            let origin = Origin::at(address);
+            if let Ok(slot) = self.table.take(origin, std::time::Instant::now()) {
+                return Ok((stream, origin, slot));
             }
         }
     }
 
-    /// Returns the oldest handshake, if the limit on handshakes is reached.
-    fn oldest_if_full(&mut self) -> Option<&Handshake> {
-        self.handles.retain(|handshake| !handshake.task.is_finished());
-        self.handles.front().filter(|_| self.handles.len() >= HANDSHAKES_MAX)
-    }
-
-    fn make_room(&mut self) {
-        if let Some(oldest) = self.oldest_if_full() {
-            oldest.task.abort();
-            AcceptError::audit(oldest.dialer, "too many handshakes are in progress");
-            self.handles.pop_front();
+    /// Serves each connection in its own task, until it ends or is evicted. `secure` performs the TLS handshake.
+    pub(crate) async fn serve<Securing, Serving>(
+        mut self,
+        secure: impl Fn(TcpStream, Origin, Arc<Turns<Source>>) -> Securing,
+        serve: impl Fn(Socket, Arc<Visitor>) -> Serving + Send + Sync + 'static,
+    ) -> Infallible
+    where
+        Securing: Future<Output = Result<Secured, AcceptError>> + Send + 'static,
+        Serving: Future<Output = ()> + Send + 'static,
+    {
+        let serve = Arc::new(serve);
+        loop {
+            let Ok((stream, origin, slot)) = self.accept().await else { continue };
+            // Box the handshake, because it is large and the task may live for months.
+            let securing = Box::pin(secure(stream, origin, Arc::clone(&self.turns)));
+            let serve = Arc::clone(&serve);
+            let evicted = slot.evicted();
+            tokio::spawn(async move {
+                let connection = async {
+                    let serving = match securing.await {
+                        Ok(Secured { socket, principal, issuer }) => {
+                            let origin = Origin { certificate: certificate_of(&socket), ..origin };
+                            serve(socket, Arc::new(Visitor { principal, issuer, origin, slot }))
+                        }
+                        // A refusal is already in the audit log.
+                        Err(_) => return,
+                    };
+                    serving.await;
+                };
+                tokio::select! {
+                    biased;
+                    () = evicted => {}
+                    () = connection => {}
+                }
+            });
         }
+    }
+}
+
+/// The authority that has issued a client's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Issuer {
+    Cluster,
+    DeviceAuthority,
+}
+
+/// A connection after its TLS handshake, if the port uses TLS.
+pub(crate) struct Secured {
+    pub(crate) socket: Socket,
+    pub(crate) principal: Principal,
+    pub(crate) issuer: Option<Issuer>,
+}
+
+impl Secured {
+    /// A connection that has no TLS, or the cluster's.
+    pub(crate) fn by_cluster(socket: Socket, principal: Principal) -> Self {
+        let is_known = !matches!(principal, Principal::Unknown | Principal::Unauthenticated);
+        Self { socket, principal, issuer: is_known.then_some(Issuer::Cluster) }
     }
 }
 
@@ -176,56 +190,39 @@ impl<T: Send + 'static> Port<T> {
 pub struct Visitor {
     /// The owner of the client's certificate.
     pub principal: Principal,
-    /// The client's address.
-    pub address: SocketAddr,
-    slot: ConnectionSlot,
+    /// `None` if no certificate identifies the client.
+    pub issuer: Option<Issuer>,
+    pub origin: Origin,
+    /// The connection counts as a handshake until the gateway calls [`Slot::log_in`].
+    pub slot: Slot,
 }
 
-impl Visitor {
-    /// Records a request from an authenticated client. Until the first such request, the connection counts as
-    /// unauthenticated.
-    pub fn acts_as(&self, who: &Principal) {
-        self.slot.used_by(who);
-    }
-}
-
-/// Serves each connection of another protocol in its own task. Once `connections_max` connections are open, a new one
-/// evicts an existing one: see [`connection_limit`](crate::wire::connection_limit).
+/// Serves each connection of another protocol in its own task.
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
-    connections_max: usize,
-    serve: impl Fn(Socket, Arc<Visitor>) -> S,
+    limits: PortLimits,
+    serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
-    let limit = ConnectionLimit::new(connections_max, true);
-    let mut port = Port::new(listener, HANDSHAKE_GRACE);
-    let handshake = |stream, dialer| {
+    let handshake = |stream, dialer, turns: Arc<Turns<Source>>| {
         let tls = tls.clone();
         async move {
-            let (socket, peer) = secure(stream, dialer, tls.as_deref()).await?;
-            Ok((socket, peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?, dialer))
+            let (socket, peer) = secure(stream, dialer, tls.as_deref(), &turns).await?;
+            let dialer = Origin { certificate: certificate_of(&socket), ..dialer };
+            let peer = peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?;
+            Ok(Secured::by_cluster(socket, peer))
         }
     };
-    loop {
-        // An error concerns only one connection. If the connection was refused, the refusal is already in the audit
-        // log.
-        let Ok((socket, principal, address)) = port.accept(handshake).await else { continue };
-        let Some(slot) = limit.take(Service::Unknown, &Principal::Unauthenticated) else {
-            continue;
-        };
-        let visitor = Arc::new(Visitor { principal, address, slot });
-        let serving = serve(socket, visitor.clone());
-        tokio::spawn(async move {
-            let evicted =
-                poll_fn(
-                    |cx| if visitor.slot.is_evicted(cx) { Poll::Ready(()) } else { Poll::Pending },
-                );
-            tokio::select! {
-                () = serving => {}
-                () = evicted => {}
-            }
-        });
-    }
+    Port::new(listener, limits).serve(handshake, serve).await
+}
+
+/// Sets the options of an accepted socket.
+pub(crate) fn prepare_accepted(stream: &TcpStream) -> io::Result<()> {
+    // The kernel would otherwise buffer megabytes for a client that does not read, which count against a container.
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream)
+        .set_tcp_notsent_lowat(crate::admission::limits::UNSENT_BYTES_MAX)?;
+    prepare(stream)
 }
 
 /// The first step of a handshake. Starts TLS if it is enabled, and identifies the dialer by its certificate. The
@@ -235,23 +232,22 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
 /// Fails if the dialer is refused, is too slow, or hangs up.
 pub(crate) async fn secure(
     stream: TcpStream,
-    dialer: impl Display + Copy,
+    dialer: Origin,
     tls: Option<&Tls>,
+    turns: &Turns<Source>,
 ) -> Result<(Socket, Option<Principal>), AcceptError> {
-    prepare(&stream)?;
+    prepare_accepted(&stream)?;
     let Some(tls) = tls else { return Ok((Socket::Left(stream), Some(Principal::Unknown))) };
-    match in_time(dialer, tls.accept(stream, Audience::Programs)).await? {
+    let handshake =
+        turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, Audience::Programs));
+    match in_time(dialer, handshake).await? {
         Ok(secured) => Ok(secured),
         Err((error, stream)) => Err(refuse(stream, dialer, tls::explain(&error)).await),
     }
 }
 
 /// Ends a connection whose TLS handshake has failed. `why` is `None` if the dialer has hung up.
-pub(crate) async fn refuse(
-    stream: TcpStream,
-    dialer: impl Display,
-    why: Option<String>,
-) -> AcceptError {
+pub(crate) async fn refuse(stream: TcpStream, dialer: Origin, why: Option<String>) -> AcceptError {
     let refusal = match why {
         Some(why) => AcceptError::audit(dialer, format_args!("the TLS handshake failed: {why}")),
         None => AcceptError::new(dialer, "the peer closed the connection"),
@@ -262,7 +258,7 @@ pub(crate) async fn refuse(
 
 /// Limits the time of one step of a handshake.
 pub(crate) async fn in_time<T>(
-    dialer: impl Display,
+    dialer: Origin,
     step: impl Future<Output = T>,
 ) -> Result<T, AcceptError> {
     let late = |_| {

@@ -21,19 +21,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 use crate::Message;
+use crate::admission::account::Account;
+use crate::admission::audit::Origin;
 use crate::admission::budget::{Budget, Held};
+use crate::admission::limits::SHORT_BYTES_MAX;
+use crate::admission::table::{Rivals, Slot};
 use crate::wire::connection::ServerConnection;
-use crate::wire::connection_limit::{AnswerBudget, ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
 use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
-
-/// The maximum total size of the unanswered requests on one connection. Beyond that, reading stops.
-pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
-
-/// The maximum size of a *short* response. A longer response is dropped if its deadline has passed, or if it would
-/// exceed [`QUEUED_ANSWER_BYTES_MAX`]. Each request is charged at least this size, so the limit on requests also bounds
-/// the memory for short responses.
-const SHORT_BYTES_MAX: usize = 1 << 10;
 
 /// The maximum number of responses sent before yielding to the socket and other tasks. This is half of Tokio's
 /// cooperative budget for a task.
@@ -43,8 +38,9 @@ const ANSWERS_PER_TURN_MAX: usize = 64;
 /// gets an error.
 pub struct Responder<Resp> {
     id: u64,
-    /// The size charged for the request.
-    request_bytes: usize,
+    request_bytes: u32,
+    /// The charge for the request. It lasts until the response is sent, even if the connection ends first.
+    request: Option<Held>,
     deadline: Instant,
     answers: Arc<ReplyQueue<Resp>>,
     is_used: bool,
@@ -55,15 +51,39 @@ pub(crate) struct ReplyQueue<Resp> {
     /// For a connection, this channel never holds more than [`IN_FLIGHT_MAX`] responses.
     pub(crate) sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
     /// Limits the total size of the queued responses.
-    pub(crate) budget: AnswerBudget,
+    pub(crate) budget: Arc<Budget>,
+    /// The account of which `budget` is a part, if the caller is a client.
+    pub(crate) account: Option<Arc<Account>>,
+    pub(crate) rivals: Option<Rivals>,
+    pub(crate) origin: Origin,
+}
+
+impl<Resp> ReplyQueue<Resp> {
+    fn has_room(&self) -> bool {
+        // Other connections may leave this one no room. It then gets one long response at a time.
+        let is_due = || self.rivals.is_some() || self.account_has_room();
+        self.budget.has_room() || (self.budget.held() == 0 && is_due())
+    }
+
+    fn account_has_room(&self) -> bool {
+        self.account.as_ref().is_some_and(|account| account.has_room_for_response())
+    }
+
+    fn hold(&self, bytes: usize) -> Held {
+        if let Some(rivals) = &self.rivals
+            && !self.account_has_room()
+        {
+            rivals.evict_slowest_reader();
+        }
+        self.budget.hold(bytes)
+    }
 }
 
 pub(crate) struct QueuedReply<Resp> {
     pub(crate) id: u64,
     /// The time at which the client stops waiting.
     deadline: Instant,
-    /// The size charged for the request.
-    request_bytes: usize,
+    _request: Option<Held>,
     /// The reservation for the encoded length of `body`, if the response is long.
     long: Option<Held>,
     /// Whether the connection closes after this response.
@@ -80,7 +100,8 @@ impl<Resp: Serialize> Responder<Resp> {
         let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
         if bytes <= SHORT_BYTES_MAX {
             self.put(Some(answer), None, false);
-        } else if let Some(held) = self.answers.budget.try_hold(bytes) {
+        } else if self.answers.has_room() {
+            let held = self.answers.hold(bytes);
             self.put(Some(answer), Some(held), false);
         }
         // If the budget is exhausted, `drop` sends an error instead of the response.
@@ -96,11 +117,12 @@ impl<Resp: Serialize> Responder<Resp> {
 impl<Resp> Responder<Resp> {
     pub(crate) fn new(
         id: u64,
-        request_bytes: usize,
+        (request_bytes, request): (usize, Option<Held>),
         deadline: Instant,
         answers: &Arc<ReplyQueue<Resp>>,
     ) -> Self {
-        Self { id, request_bytes, deadline, answers: Arc::clone(answers), is_used: false }
+        let request_bytes = request_bytes.try_into().unwrap_or(u32::MAX);
+        Self { id, request_bytes, request, deadline, answers: Arc::clone(answers), is_used: false }
     }
 
     /// Returns the time at which the client stops waiting.
@@ -112,20 +134,27 @@ impl<Resp> Responder<Resp> {
     /// Returns the approximate memory use of the request.
     #[must_use]
     pub fn request_bytes(&self) -> usize {
-        self.request_bytes
+        self.request_bytes as usize
     }
 
-    /// Returns whether there is capacity for a long response, which means that less than half of
-    /// [`QUEUED_ANSWER_BYTES_MAX`] is queued. If not, drop the responder instead of preparing the response.
+    /// Returns whether there is capacity for a long response. If not, drop the responder instead of preparing the
+    /// response.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.answers.budget.own.held() < QUEUED_ANSWER_BYTES_MAX / 2
+        self.answers.has_room()
+    }
+
+    /// Returns the other end of the request's connection.
+    #[must_use]
+    pub fn origin(&self) -> &Origin {
+        &self.answers.origin
     }
 
     fn put(&mut self, body: Option<Resp>, long: Option<Held>, is_last: bool) {
         self.is_used = true;
-        let Self { id, deadline, request_bytes, .. } = *self;
-        let answer = QueuedReply { id, deadline, request_bytes, long, is_last, body };
+        let Self { id, deadline, .. } = *self;
+        let answer =
+            QueuedReply { id, deadline, _request: self.request.take(), long, is_last, body };
         // Fails if the connection has ended.
         let _ = self.answers.sender.send(answer);
     }
@@ -149,16 +178,16 @@ impl<Resp> fmt::Debug for Responder<Resp> {
 /// for its answer. `inbox` runs on the connection's task and must not block.
 ///
 /// Reading stops while
-/// * [`IN_FLIGHT_MAX`] requests or [`IN_FLIGHT_BYTES_MAX`] bytes of them are unanswered,
+/// * [`IN_FLIGHT_MAX`] requests are unanswered,
 /// * the client does not read its answers, or
-/// * the whole service holds too many bytes (see [`connection_limit`](crate::wire::connection_limit)).
+/// * the connection's [account](crate::admission::account) has no room.
 ///
 /// When the connection ends, requests continue and their answers are dropped.
 ///
 /// # Errors
 /// Fails with the reason if the connection ends, unless the client closed it.
 pub async fn serve_channel<Req, Resp, S>(
-    connection: ServerConnection<Req, Resp, S>,
+    mut connection: ServerConnection<Req, Resp, S>,
     inbox: impl FnMut(Req, Responder<Resp>),
 ) -> Result<(), FrameError>
 where
@@ -167,18 +196,20 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (sender, answered) = mpsc::unbounded_channel();
-    let budget = match &connection.slot {
-        Some(slot) => slot.answer_budget(),
-        None => AnswerBudget::new(Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX))),
-    };
-    let answers = Arc::new(ReplyQueue { sender, budget });
+    let dialer = &mut connection.dialer;
+    let answers = Arc::new(ReplyQueue {
+        sender,
+        budget: Arc::clone(&dialer.responses),
+        account: dialer.account.clone(),
+        rivals: dialer.rivals.take(),
+        origin: dialer.origin,
+    });
     let mut served = ServedConnection {
         connection,
         inbox,
         answers,
         answered,
         unanswered: 0,
-        unanswered_bytes: 0,
         in_output: None,
         is_closing: false,
     };
@@ -193,8 +224,6 @@ struct ServedConnection<Req, Resp, S, F> {
     answered: mpsc::UnboundedReceiver<QueuedReply<Resp>>,
     /// The number of requests whose response is not in the output buffer yet. At most [`IN_FLIGHT_MAX`].
     unanswered: usize,
-    /// The total size charged for the unanswered requests.
-    unanswered_bytes: usize,
     /// The reservation for the last response, if that response is long and may still be in the output buffer.
     in_output: Option<Held>,
     /// If set, the connection accepts no further requests.
@@ -217,7 +246,7 @@ where
     /// Sends all responses that are ready, reads all requests that have arrived, and flushes once. Returns `Ready` when
     /// the client has closed the connection, which it does only when it expects no more responses.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        if self.slot().is_some_and(|slot| slot.is_evicted(cx)) {
+        if self.slot().is_some_and(|slot| slot.poll_evicted(cx).is_ready()) {
             let why = "the connection was closed to free a slot for another connection";
             return Poll::Ready(Err(FrameError(why.to_owned())));
         }
@@ -237,7 +266,6 @@ where
     /// Writes answers to the output buffer.
     fn send_answers(&mut self, cx: &mut Context<'_>) -> Result<OutputBuffer, FrameError> {
         let mut sent = 0;
-        let mut request_bytes = 0;
         let buffer = loop {
             if Pin::new(&mut self.connection).poll_ready(cx)?.is_pending() {
                 break OutputBuffer::Full;
@@ -251,15 +279,13 @@ where
                 break OutputBuffer::HasSpace;
             };
             sent += 1;
-            request_bytes += answer.request_bytes;
             self.send(answer)?;
         };
         self.unanswered -= sent;
-        self.unanswered_bytes -= request_bytes;
         if sent > 0
             && let Some(slot) = self.slot()
         {
-            slot.end_calls(sent, request_bytes, Instant::now());
+            slot.end_requests(sent);
         }
         Ok(buffer)
     }
@@ -285,53 +311,36 @@ where
         connection.start_send(Reply::Failed { id, detail })
     }
 
-    fn slot(&self) -> Option<&ConnectionSlot> {
-        self.connection.slot.as_ref()
-    }
-
-    fn has_room(&self) -> bool {
-        !self.is_closing
-            && self.unanswered < IN_FLIGHT_MAX
-            && self.unanswered_bytes < IN_FLIGHT_BYTES_MAX
+    fn slot(&self) -> Option<&Slot> {
+        self.connection.dialer.slot.as_ref()
     }
 
     /// Reads all requests that have arrived. Ready at the end of the input.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        // `ConnectionSlot::may_hold` takes a lock, so skip it while `accept` reports that there is capacity.
-        let mut may_hold = false;
         loop {
-            if !may_hold {
-                may_hold = self.slot().is_none_or(|slot| slot.may_hold(1, cx));
-            }
-            let rate_limit = self.connection.rate_limit.as_mut();
-            let may_ask = rate_limit.is_none_or(|limit| limit.may_ask(cx));
-            if !may_hold || !may_ask || !self.has_room() {
+            let is_full = self.is_closing || self.unanswered >= IN_FLIGHT_MAX;
+            if is_full || self.connection.dialer.poll_room(cx).is_pending() {
                 self.connection.pause_reading();
                 return Poll::Pending;
             }
             match ready!(Pin::new(&mut self.connection).poll_next(cx)?) {
-                Some(Call::Request { id, deadline_ms, body }) => {
-                    may_hold = self.accept(id, deadline_ms, body);
-                }
+                Some(Call::Request { id, deadline_ms, body }) => self.accept(id, deadline_ms, body),
                 None => return Poll::Ready(Ok(())),
             }
         }
     }
 
-    /// Passes a request to the inbox. Returns `true` if there is capacity for another request: see
-    /// [`ConnectionSlot::begin_call`].
-    fn accept(&mut self, id: u64, deadline_ms: u32, request: Req) -> bool {
+    /// Passes a request to the inbox.
+    fn accept(&mut self, id: u64, deadline_ms: u32, request: Req) {
         let timeout = Duration::from_millis(deadline_ms.min(DEADLINE_MS_MAX).into());
-        if let Some(rate_limit) = &mut self.connection.rate_limit {
-            rate_limit.count_request();
-        }
         let bytes = SHORT_BYTES_MAX.max(self.connection.last_frame_bytes + request.overhead());
+        let held = self.connection.dialer.hold_request(bytes);
         self.unanswered += 1;
-        self.unanswered_bytes += bytes;
-        let may_hold = self.slot().is_none_or(|slot| slot.begin_call(bytes));
-        let responder = Responder::new(id, bytes, Instant::now() + timeout, &self.answers);
-        (self.inbox)(request, responder);
-        may_hold
+        if let Some(slot) = self.slot() {
+            slot.begin_requests(1);
+        }
+        let deadline = Instant::now() + timeout;
+        (self.inbox)(request, Responder::new(id, (bytes, Some(held)), deadline, &self.answers));
     }
 }
 
@@ -345,6 +354,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
+    use crate::admission::limits::CONNECTION_BYTES_MAX;
     use crate::service::Service;
     use crate::wire::frame::{self, FRAME_BYTES_MAX};
     use crate::wire::hello::Hello;
@@ -427,7 +437,7 @@ mod tests {
     async fn large_requests_are_bounded_by_their_bytes() {
         let body = vec![0; 1 << 20];
         let (mut client, inbox, mut serving) = connect(4 << 20);
-        let fits = IN_FLIGHT_BYTES_MAX / body.len();
+        let fits = CONNECTION_BYTES_MAX / body.len();
         let mut sending = pin!(async {
             for id in 0..2 * fits as u64 {
                 client.write_all(&requests(id..id + 1, &body)).await.unwrap();
@@ -438,7 +448,8 @@ mod tests {
             assert!(futures::poll!(sending.as_mut()).is_pending());
             tokio::task::yield_now().await;
         }
-        assert_eq!(inbox.borrow().len(), fits);
+        // The frame that is being read counts too.
+        assert_eq!(inbox.borrow().len() + 1, fits);
     }
 
     #[tokio::test]
@@ -464,7 +475,7 @@ mod tests {
     async fn answers_over_the_bound_are_replaced_by_errors() {
         let body = Bytes::from(vec![0; 1 << 20]);
         let more = 10;
-        let asked = QUEUED_ANSWER_BYTES_MAX / body.len() + more;
+        let asked = CONNECTION_BYTES_MAX / body.len() + more;
         let (mut client, inbox, mut serving) = connect(1024);
         let asking = requests(0..asked as u64, b"");
         let mut sending = pin!(client.write_all(&asking));
@@ -473,7 +484,7 @@ mod tests {
             let _ = futures::poll!(sending.as_mut());
         }
         for (n, (_, responder)) in inbox.take().into_iter().enumerate() {
-            assert_eq!(responder.has_room(), n * body.len() < QUEUED_ANSWER_BYTES_MAX / 2);
+            assert_eq!(responder.has_room(), n * body.len() < CONNECTION_BYTES_MAX);
             responder.send(body.clone());
         }
         let mut dropped = 0;

@@ -2,28 +2,32 @@
 //! protocol.
 //!
 //! The [`Listener`](crate::Listener)s of a process pass these clients to one [`Relay`], which runs on its own thread.
-//! The relay never evicts a connection, because logins are end to end and it cannot distinguish a user from an
-//! unauthenticated client. Instead it divides its capacity evenly among the processes that it knows, and reports each
-//! target's share to that target. The target stays well below its share, and decides which connections to close.
+//! Logins are end to end, so the relay cannot tell users apart. It therefore divides its capacity evenly among the
+//! processes that it knows, and reports each target's share to that target. The target stays well below its share, and
+//! decides which connections to close. If the relay fills up anyway, its own [`Table`] decides by source address.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::pipe;
 use super::targets::Targets;
 pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
-use crate::admission::audit;
+use crate::admission::audit::{self, Origin};
 use crate::admission::budget::PerKey;
+use crate::admission::limits::PortLimits;
+use crate::admission::owner::Source;
+use crate::admission::table::{Slot, Table};
+use crate::admission::turns::Turns;
 use crate::cluster::{Credentials, KnownCluster};
 use crate::dial::{self, Dial, Leg};
 use crate::relay::{Refusal, Target, encode};
@@ -31,30 +35,19 @@ use crate::service::Service;
 use crate::sync::Mutex;
 use crate::tls::socket::{move_here, tcp_of};
 use crate::tls::{Socket, into_tcp};
-use crate::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
 use crate::wire::hello::Hello;
 
-/// The maximum number of relayed handshakes in progress at a target.
-pub const RELAYED_HANDSHAKES_MAX: usize = 256;
-
-/// The maximum number of connections from a relay to one target. The target's own connection limit is lower, so clients
-/// cannot exhaust the relay's limit just by holding connections open.
-pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDSHAKES_MAX + 256;
+/// The most connections that a target is allotted. Its own limit is half of that.
+const SHARE_MAX: usize = 2 * crate::admission::limits::CLIENT_CONNECTIONS_MAX;
 
 /// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
 const SHARE_MIN: usize = 16;
 
 /// The maximum number of concurrent handshakes between a relay and one target. It is limited because, at the target,
-/// these handshakes share one limit with the handshakes of peers.
-pub const TARGET_DIALS_MAX: usize = 8;
+/// these handshakes come from the same address as the handshakes of this machine's own server and node.
+const TARGET_DIALS_MAX: usize = 8;
 
-/// The maximum number of pending dials from one client address to one target, including dials that have not started
-/// yet. This keeps a connection flood from delaying established connections and clients at other addresses. The limit
-/// is lower if the target's share is small.
-pub const ADDRESS_DIALS_MAX: usize = 32;
-
-/// The maximum number of clients that can wait for the lookup of an unknown target. The same limit applies to clients
-/// that wait for the relay's thread.
+/// The maximum number of clients that wait for a lookup or a dial.
 pub const WAITING_MAX: usize = 256;
 
 /// The timeout for connecting to a target. It is shorter than a client's dial timeout, so that the client learns the
@@ -95,8 +88,34 @@ pub struct Config {
 /// A handle through which the listeners of a process pass clients to its relay. Clones refer to the same relay.
 #[derive(Clone, Debug)]
 pub struct Relay {
-    clients: mpsc::Sender<Client>,
+    /// Bounded by `table`.
+    clients: mpsc::UnboundedSender<Client>,
     ports: Ports,
+    table: Arc<Table>,
+    counters: Arc<Counters>,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    relayed: AtomicU64,
+    refused: AtomicU64,
+    failed: AtomicU64,
+    bytes: AtomicU64,
+}
+
+/// The metrics of a relay.
+#[derive(Clone, Copy, Debug)]
+pub struct RelayCounts {
+    pub connections: u64,
+    pub connections_max: u64,
+    /// The number of clients that were connected to their target.
+    pub relayed: u64,
+    /// The number of clients that the relay had no room for.
+    pub refused: u64,
+    /// The number of clients whose target was unknown or unreachable.
+    pub failed: u64,
+    /// The bytes that were copied, in both directions.
+    pub bytes: u64,
 }
 
 /// The cluster of each listener, keyed by its services. A server that is not a registry member does not know its
@@ -111,24 +130,26 @@ fn cluster_of(ports: &Ports) -> Option<ClusterId> {
 #[derive(Debug)]
 struct Client {
     socket: Socket,
-    address: SocketAddr,
+    origin: Origin,
     target: Target,
+    slot: Slot,
 }
 
 impl Relay {
     /// Returns a relay and the future that runs it. The future spawns a task for each client, and completes when all
     /// clones of the relay are dropped.
     pub fn new(config: Config) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (clients, mut arrivals) = mpsc::channel(WAITING_MAX);
+        let (clients, mut arrivals) = mpsc::unbounded_channel();
+        let table = Arc::new(Table::new(PortLimits::new(WAITING_MAX, config.connections_max)));
+        let counters = Arc::new(Counters::default());
         let ports = Ports::default();
         let shared = Arc::new(Shared {
             targets: Targets::new(config.credentials.clone(), config.servers, config.node),
             credentials: config.credentials,
             ports: Arc::clone(&ports),
-            connections: Arc::new(Semaphore::new(config.connections_max)),
             connections_max: config.connections_max,
-            waiting: Semaphore::new(WAITING_MAX),
-            pools: PerKey::default(),
+            dials: PerKey::default(),
+            counters: Arc::clone(&counters),
         });
         let work = async move {
             while let Some(client) = arrivals.recv().await {
@@ -136,7 +157,21 @@ impl Relay {
                 tokio::spawn(Arc::clone(&shared).serve(client));
             }
         };
-        (Self { clients, ports }, work)
+        (Self { clients, ports, table, counters }, work)
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> RelayCounts {
+        let (connections, connections_max) = self.table.connections();
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        RelayCounts {
+            connections: connections as u64,
+            connections_max: connections_max as u64,
+            relayed: read(&self.counters.relayed),
+            refused: read(&self.counters.refused),
+            failed: read(&self.counters.failed),
+            bytes: read(&self.counters.bytes),
+        }
     }
 
     pub(crate) fn add_port(&self, served: &'static [Service], cluster: KnownCluster) {
@@ -148,9 +183,12 @@ impl Relay {
         cluster_of(&self.ports)
     }
 
-    /// Takes over a client after its hello. If the relay's thread is too far behind, the connection is closed.
-    pub(crate) fn take(&self, socket: Socket, address: SocketAddr, target: Target) {
-        let _ = self.clients.try_send(Client { socket, address, target });
+    /// Takes over a client after its hello.
+    pub(crate) fn take(&self, socket: Socket, origin: Origin, target: Target) {
+        if let Ok(slot) = self.table.take(origin, Instant::now()) {
+            // Sending fails only if the process is stopping.
+            let _ = self.clients.send(Client { socket, origin, target, slot });
+        }
     }
 }
 
@@ -158,34 +196,32 @@ struct Shared {
     credentials: Credentials,
     targets: Arc<Targets>,
     ports: Ports,
-    connections: Arc<Semaphore>,
     connections_max: usize,
-    waiting: Semaphore,
-    /// The limits of each target, keyed by its address.
-    pools: PerKey<String, Pool>,
-}
-
-/// The limits for one target. Each connection to the target holds one reference, so the reference count is the number
-/// of connections.
-struct Pool {
-    dials: Semaphore,
-    dials_of: PerKey<IpAddr, Semaphore>,
-}
-
-/// A connection's share of the limits.
-struct RelaySlot {
-    pool: Arc<Pool>,
-    _of_all: OwnedSemaphorePermit,
+    /// The turns for dialing each target, keyed by its address.
+    dials: PerKey<String, Turns<Source>>,
+    counters: Arc<Counters>,
 }
 
 impl Shared {
     async fn serve(self: Arc<Self>, client: Client) -> io::Result<()> {
-        let Client { mut socket, address, target } = client;
+        let Client { mut socket, origin, target, slot } = client;
         move_here(&mut socket)?;
+        // A relayed connection is never idle for the table, because the relay cannot see its requests.
+        slot.begin_requests(1);
         let connected = tokio::select! {
-            connected = self.connect(&target, address) => connected,
+            connected = self.connect(&target, origin) => connected,
+            () = slot.evicted() => Err(Refusal::Busy),
             () = pipe::closed(tcp_of(&socket)) => return Ok(()),
         };
+        let connected = connected.and_then(|to_target| {
+            slot.log_in(&Principal::Unknown).map(|_| to_target).map_err(|_| Refusal::Busy)
+        });
+        let counter = match &connected {
+            Ok(_) => &self.counters.relayed,
+            Err(Refusal::Busy) => &self.counters.refused,
+            Err(Refusal::UnknownTarget | Refusal::Unreachable(_)) => &self.counters.failed,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
         let answer = encode(&connected.as_ref().map(drop));
         let answering = async {
             socket.write_all(&answer).await?;
@@ -193,32 +229,31 @@ impl Shared {
         };
         timeout(ANSWER_TIMEOUT, answering).await??;
         match connected {
-            Ok((to_target, _slot)) => pipe::join(&into_tcp(socket), &to_target).await,
+            Ok(to_target) => {
+                let to_client = into_tcp(socket);
+                tokio::select! {
+                    () = pipe::join(&to_client, &to_target, &self.counters.bytes) => {}
+                    () = slot.evicted() => {}
+                }
+            }
             Err(Refusal::Busy) => audit::refusal(
+                &origin,
                 &Principal::Unauthenticated,
-                format_args!(
-                    "refused to relay a connection to {address}: the client opens connections too \
-                     quickly, or the relay is full; a higher open file limit increases the \
-                     relay's capacity"
-                ),
+                "refused to relay a connection: the client opens connections too quickly, or the \
+                 relay is full; a higher open file limit increases the relay's capacity",
             ),
-            Err(refusal) => tracing::trace!(%address, ?target, ?refusal, "not relayed"),
+            Err(refusal) => tracing::trace!(%origin, ?target, ?refusal, "not relayed"),
         }
         Ok(())
     }
 
-    async fn connect(
-        &self,
-        target: &Target,
-        client: SocketAddr,
-    ) -> Result<(TcpStream, RelaySlot), Refusal> {
+    async fn connect(&self, target: &Target, client: Origin) -> Result<TcpStream, Refusal> {
         let own_cluster = cluster_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
         // Refresh even if the target is known, because it may have moved.
         self.targets.refresh(own_cluster, target.cluster);
         let mut address = match self.targets.address(own_cluster, target) {
             Some(address) => address,
             None => {
-                let _waiting = self.waiting.try_acquire().map_err(|_| Refusal::Busy)?;
                 self.targets.look_up(own_cluster, target).await.ok_or(Refusal::UnknownTarget)?
             }
         };
@@ -228,7 +263,6 @@ impl Shared {
         address = tokio::select! {
             reached = self.reach(&address, target.cluster, client) => match reached {
                 Err(refusal @ Refusal::Unreachable(_)) => {
-                    let _waiting = self.waiting.try_acquire().map_err(|_| Refusal::Busy)?;
                     timeout(MOVE_TIMEOUT, moved).await.map_err(|_| refusal)?
                 }
                 reached => return reached,
@@ -243,14 +277,13 @@ impl Shared {
         &self,
         address: &str,
         cluster: ClusterId,
-        client: SocketAddr,
-    ) -> Result<(TcpStream, RelaySlot), Refusal> {
-        let slot = self.take_slot(address).ok_or(Refusal::Busy)?;
+        client: Origin,
+    ) -> Result<TcpStream, Refusal> {
         let share = self.connections_max / self.targets.count().max(1);
-        let share = share.clamp(SHARE_MIN, TARGET_CONNECTIONS_MAX);
-        let dials_max = ADDRESS_DIALS_MAX.min(share / 8);
-        let of_address = slot.pool.dials_of.get(client.ip(), || Semaphore::new(dials_max));
-        let _dialing = of_address.try_acquire().map_err(|_| Refusal::Busy)?;
+        let request =
+            encode(&(client.address.ok_or(Refusal::Busy)?, share.clamp(SHARE_MIN, SHARE_MAX)));
+        let dials =
+            self.dials.get(address.to_owned(), || Turns::new(TARGET_DIALS_MAX, TARGET_DIALS_MAX));
         let dial = Dial {
             address,
             hello: Hello::new(Service::Relayed, cluster),
@@ -259,24 +292,14 @@ impl Shared {
             timeout: DIAL_TIMEOUT,
         };
         let dialing = async {
-            let _turn = slot.pool.dials.acquire().await;
-            dial::open(dial, Leg::WithRequest(&encode(&(client, share)))).await
+            let _turn = dials.take(Source::of(client.ip())).await;
+            dial::open(dial, Leg::WithRequest(&request)).await
         };
         let why = match timeout(DIAL_TIMEOUT, dialing).await {
-            Ok(Ok((socket, _))) => return Ok((into_tcp(socket), slot)),
+            Ok(Ok((socket, _))) => return Ok(into_tcp(socket)),
             Ok(Err(error)) => error.to_string().chars().take(REASON_CHARS_MAX).collect(),
             Err(_) => format!("no response from {address} within {} ms", DIAL_TIMEOUT.as_millis()),
         };
         Err(Refusal::Unreachable(why))
-    }
-
-    fn take_slot(&self, address: &str) -> Option<RelaySlot> {
-        let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
-        let pool = self.pools.get(address.to_owned(), || Pool {
-            dials: Semaphore::new(TARGET_DIALS_MAX),
-            dials_of: PerKey::default(),
-        });
-        let has_room = Arc::strong_count(&pool) <= TARGET_CONNECTIONS_MAX;
-        has_room.then_some(RelaySlot { pool, _of_all: of_all })
     }
 }

@@ -1,6 +1,7 @@
 //! Copies bytes between two sockets, until one of them closes.
 
 use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::Interest;
@@ -19,15 +20,15 @@ const LINGER: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Copies bytes in both directions. Returns when either side has closed, even if the other side is not reading.
-pub(super) async fn join(client: &TcpStream, target: &TcpStream) {
+pub(super) async fn join(client: &TcpStream, target: &TcpStream, copied: &AtomicU64) {
     let linger = async |socket| {
         closed(socket).await;
         sleep(LINGER).await;
     };
     tokio::select! {
         biased;
-        () = copy(target, client) => {}
-        () = copy(client, target) => {}
+        () = copy(target, client, copied) => {}
+        () = copy(client, target, copied) => {}
         () = linger(target) => {}
         () = linger(client) => {}
     }
@@ -40,14 +41,14 @@ pub(super) async fn closed(socket: &TcpStream) {
     }
 }
 
-async fn copy(from: &TcpStream, to: &TcpStream) {
+async fn copy(from: &TcpStream, to: &TcpStream, copied: &AtomicU64) {
     while from.readable().await.is_ok() {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         match from.try_read_buf(&mut buffer) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
             Ok(0) | Err(_) => return,
-            Ok(_) => {}
-        }
+            Ok(bytes) => copied.fetch_add(bytes as u64, Ordering::Relaxed),
+        };
         if write_all(to, &buffer).await.is_err() {
             // The side that failed may have sent a final response, so give the other direction time to copy it.
             return sleep(LINGER).await;

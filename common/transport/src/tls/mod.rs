@@ -513,11 +513,7 @@ pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
 
 pub(crate) fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-    // Use only the first 16 bytes. Our serial numbers have four more bytes, which change with each renewal. Serial
-    // numbers from other tools can be shorter.
-    let mut serial = Serial([0; 16]);
-    let number = &certificate.serial()[..certificate.serial().len().min(16)];
-    serial.0[16 - number.len()..].copy_from_slice(number);
+    let serial = serial_of(&certificate);
     if certificate.valid_dns_names().any(|name| name == OBSERVER_NAME) {
         return Some((Principal::Observer, serial));
     }
@@ -527,6 +523,15 @@ pub(crate) fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, S
             None => (name == MACHINE_NAME).then_some(Principal::Machine),
         });
     Some((owner?, serial))
+}
+
+fn serial_of(certificate: &webpki::EndEntityCert<'_>) -> Serial {
+    // Use only the first 16 bytes. Our serial numbers have four more bytes, which change with each renewal. Serial
+    // numbers from other tools can be shorter.
+    let mut serial = Serial([0; 16]);
+    let number = &certificate.serial()[..certificate.serial().len().min(16)];
+    serial.0[16 - number.len()..].copy_from_slice(number);
+    serial
 }
 
 /// Whether a handshake failed because the answer was not TLS.

@@ -1,17 +1,25 @@
-//! Operations on the TCP connection below an accepted socket.
+//! Operations on an accepted socket.
 
 use std::io;
 
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::tls::Socket;
+use crate::tls::{Socket, serial_of};
+use quorate_protocol::access::Serial;
 
 pub(crate) fn tcp_of(socket: &Socket) -> &TcpStream {
     match socket {
         Socket::Left(tcp) => tcp,
         Socket::Right(tls) => &tls.get_ref().0.tcp,
     }
+}
+
+/// Returns the serial of the certificate that the peer has presented.
+pub(crate) fn certificate_of(socket: &Socket) -> Option<Serial> {
+    let Socket::Right(tls) = socket else { return None };
+    let certificate = tls.get_ref().1.peer_certificates()?.first()?;
+    Some(serial_of(&webpki::EndEntityCert::try_from(certificate).ok()?))
 }
 
 /// Moves a socket to the current thread's runtime.

@@ -15,13 +15,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
-use crate::tls::Socket;
+use crate::admission::budget::Held;
 #[cfg(feature = "server")]
-use crate::wire::connection_limit::ConnectionSlot;
+use crate::admission::dialer::Dialer;
+use crate::tls::Socket;
 use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError};
 use crate::wire::hello::Hello;
-#[cfg(feature = "server")]
-use crate::wire::rate_limit::RateLimit;
 use crate::wire::trace_context::ConnectionTrace;
 use crate::wire::{Call, Reply, Wire};
 use quorate_protocol::since::with_protocol_version;
@@ -76,14 +75,11 @@ pub struct Connection<In, Out, S = Socket> {
     pub(crate) has_invalid_input: bool,
     /// The timer that runs while an incoming frame is incomplete.
     frame_timeout: Option<Pin<Box<Sleep>>>,
-    /// The connection's slot in the acceptor's connection limit.
+    /// On an accepted connection, the resources of its dialer.
     #[cfg(feature = "server")]
-    pub(crate) slot: Option<ConnectionSlot>,
-    /// The rate limit for requests, if the peer is a client.
-    #[cfg(feature = "server")]
-    pub(crate) rate_limit: Option<RateLimit>,
-    /// The bytes that the slot holds for the frame being read.
-    held_bytes: usize,
+    pub(crate) dialer: Dialer,
+    /// The reservation for the frame being read, if that frame is long.
+    frame_held: Option<Held>,
     /// `None` if the process is not traced.
     pub(crate) trace: Option<Box<ConnectionTrace>>,
     messages: PhantomData<fn(Out) -> In>,
@@ -105,10 +101,8 @@ impl<In, Out, S> Connection<In, Out, S> {
             has_invalid_input: false,
             frame_timeout: None,
             #[cfg(feature = "server")]
-            slot: None,
-            #[cfg(feature = "server")]
-            rate_limit: None,
-            held_bytes: 0,
+            dialer: Dialer::default(),
+            frame_held: None,
             trace: ConnectionTrace::begin(),
             messages: PhantomData,
         }
@@ -131,20 +125,14 @@ impl<In, Out, S> Connection<In, Out, S> {
         self.frame_timeout = None;
     }
 
-    /// Reserves memory for the incoming frame in the connection limit. Returns `false` if there is no capacity. Frames
-    /// that are no longer than one read always fit.
+    /// Reserves memory for the incoming frame. Returns `Pending` while there is no room. Frames that are no longer than
+    /// one read always fit.
     #[cfg(feature = "server")]
-    fn try_hold(&mut self, cx: &Context<'_>, frame_bytes: usize) -> bool {
-        let Some(slot) = self.slot.as_ref().filter(|_| self.held_bytes == 0) else { return true };
-        if frame_bytes <= READ_CHUNK_BYTES {
-            return true;
+    fn poll_hold(&mut self, cx: &mut Context<'_>, frame_bytes: usize) -> Poll<()> {
+        if frame_bytes > READ_CHUNK_BYTES && self.frame_held.is_none() {
+            self.frame_held = Some(ready!(self.dialer.poll_hold_frame(cx, frame_bytes)));
         }
-        let may = slot.may_hold(frame_bytes, cx);
-        if may {
-            slot.hold(frame_bytes);
-            self.held_bytes = frame_bytes;
-        }
-        may
+        Poll::Ready(())
     }
 
     /// Records that a frame is complete. From now on, its bytes count as an unanswered request.
@@ -154,12 +142,7 @@ impl<In, Out, S> Connection<In, Out, S> {
         if self.input.is_empty() {
             shrink(&mut self.input);
         }
-        #[cfg(feature = "server")]
-        if let Some(slot) = &self.slot
-            && self.held_bytes > 0
-        {
-            slot.release(std::mem::take(&mut self.held_bytes));
-        }
+        self.frame_held = None;
     }
 
     /// Ends the input because of an invalid frame. The position of the next frame is then unknown.
@@ -240,7 +223,7 @@ impl<In: Wire, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
                 Err(error) => return Poll::Ready(Some(Err(self.reject_input(error)))),
             };
             #[cfg(feature = "server")]
-            if !self.try_hold(cx, end) {
+            if self.poll_hold(cx, end).is_pending() {
                 self.pause_reading();
                 return Poll::Pending;
             }
@@ -395,8 +378,9 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
+    use crate::admission::account::Accounts;
+    use crate::admission::limits::Limits;
     use crate::service::Service;
-    use crate::wire::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
     use quorate_protocol::access::Principal;
     use quorate_protocol::ids::ClusterId;
 
@@ -470,21 +454,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_frame_is_read_only_when_the_process_may_hold_it() {
-        let limit = ConnectionLimit::new(9, true);
-        let [greedy, modest] =
-            [(); 2].map(|()| limit.take(Service::Kv, &Principal::Unknown).unwrap());
-        greedy.begin_call(SERVICE_BYTES_MAX);
+        let limits = Limits::for_memory(256 << 20);
+        let account = Accounts::new(limits).of(&Principal::Unknown, [10, 0, 0, 1].into());
+        let greedy = account.requests.hold(limits.client_bytes);
         let (mut peer, stream) = duplex(1 << 20);
-        let hello = Hello::new(Service::Kv, ClusterId(1));
-        let mut connection = Server::new(stream, hello);
-        connection.slot = Some(modest);
-        let frame = request(Bytes::from(vec![7; SHARE_BYTES + 1]));
+        let mut connection = connection(stream);
+        connection.dialer = Dialer::default().charged_to(account, limits.call_bytes);
+        let frame = request(Bytes::from(vec![7; 2 * READ_CHUNK_BYTES + 1]));
         peer.write_all(&frame).await.unwrap();
         assert!(futures::poll!(connection.next()).is_pending());
         assert!(connection.input.len() <= 2 * READ_CHUNK_BYTES, "{}", connection.input.len());
         let waiting = tokio::spawn(async move { connection.next().await });
         tokio::task::yield_now().await;
-        greedy.end_calls(1, SERVICE_BYTES_MAX, std::time::Instant::now());
+        drop(greedy);
         assert!(matches!(waiting.await.unwrap(), Some(Ok(Call::Request { .. }))));
     }
 

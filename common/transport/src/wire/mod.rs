@@ -14,9 +14,5 @@ mod message;
 pub mod trace_context;
 mod trace_fields;
 pub mod connection;
-#[cfg(feature = "server")]
-pub mod connection_limit;
-#[cfg(feature = "server")]
-pub(crate) mod rate_limit;
 
 pub use message::{Call, DEADLINE_MS_MAX, Reply, Wire};

@@ -14,11 +14,9 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::shard::Site;
-use quorate_transport::relay::forward::{
-    ADDRESS_DIALS_MAX, Config, LOOKUP_PAUSE, RELAYED_HANDSHAKES_MAX,
-};
+use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::relay::forward::{Config, LOOKUP_PAUSE, WAITING_MAX};
 use quorate_transport::relay::{Member, RelayedError};
-use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::wire::{Call, Reply};
 use quorate_transport::{ConnectError, Credentials, Hello, Service};
@@ -343,14 +341,13 @@ async fn one_user_cannot_fill_a_small_relay() {
 }
 
 #[tokio::test]
-async fn one_address_has_only_so_many_dials_in_progress() {
+async fn only_so_many_clients_wait_for_a_silent_target() {
     let authority = Authority::new(false);
     let relay = server(&authority, HOME).await;
     let (_port, address) = silent().await;
     let member = relay.add(&address);
     let root = authority.root();
-    let attempts =
-        (0..=ADDRESS_DIALS_MAX).map(|_| relay.relay(&root, (HOME, &member), Service::Kv));
+    let attempts = (0..=WAITING_MAX).map(|_| relay.relay(&root, (HOME, &member), Service::Kv));
     let outcomes = join_all(attempts).await;
     let refused = outcomes.iter().filter(|it| matches!(it, Err(RelayedError::Busy(_))));
     assert_eq!(refused.count(), 1, "{outcomes:?}");
@@ -415,7 +412,7 @@ async fn clients_that_hold_connections_or_handshakes_lock_nobody_out() {
     let began = Instant::now();
     let mut direct = TcpStream::connect(&relay.address).await.unwrap();
     let mut stalled = Vec::new();
-    for _ in 0..=RELAYED_HANDSHAKES_MAX {
+    for _ in 0..=CLIENT_CONNECTIONS_MAX / 2 {
         stalled.push(raw_pipe(&relay).await);
     }
     assert_eq!(answerer(&mut reach().await.unwrap()).await, relay.address);

@@ -3,21 +3,18 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_admin::Usage;
 use quorate_admin::health::{Health, ShardsHealth};
-use quorate_client::Error;
-use quorate_client::router::Denial;
-use quorate_gateway::Logins;
+use quorate_gateway::{Credentials, PAGE_BYTES};
 use quorate_protocol::metrics::now_ms;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::json::respond;
 use crate::CLUSTER_TIMEOUT;
-use crate::caller::{Caller, Connection, basic, despite_outage};
+use crate::caller::{HttpCaller, arrival_of};
 use crate::gateway::Gateway;
 use crate::input::{NoParameters, Query};
 use crate::problem::{Code, Problem};
@@ -29,12 +26,16 @@ use crate::problem::{Code, Problem};
 #[utoipa::path(get, path = "/v1/status", tag = "Cluster",
     responses((status = 200, description = "The status of the cluster.", body = Object)),
 )]
-pub(super) async fn status(caller: Caller, _: Query<NoParameters>) -> Response {
-    let _turn = caller.gateway.surveys.acquire().await;
+pub(super) async fn status(
+    caller: HttpCaller,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    let _turn = caller.turn_to_survey().await;
     let health = Health::diagnose(&caller.client, CLUSTER_TIMEOUT).await;
     let usage = Usage::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
     let shards = ShardsHealth::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
-    respond(&usage.status_json(&health, shards.as_ref()))
+    Ok(respond(&usage.status_json(&health, shards.as_ref())))
 }
 
 #[derive(Serialize, ToSchema)]
@@ -49,7 +50,7 @@ struct IssuedLogin {
 
 /// Exchange a password for a token
 ///
-/// Checking a password is slow on purpose, and is done for each new connection. Checking a token is fast.
+/// Checking a password is slow on purpose, and an attacker who guesses it can delay the check. Checking a token is fast.
 #[utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
     responses(
         (status = 200, description = "A token that is valid for a day.", body = IssuedLogin),
@@ -61,17 +62,12 @@ pub(super) async fn token(
     _: Query<NoParameters>,
     request: Parts,
 ) -> Result<Response, Problem> {
-    let missing = || {
-        Problem::new(
-            Code::Unauthenticated,
-            "send a user name and password with Basic authentication, as `curl -u` does",
-        )
+    let arrival = arrival_of(&request.extensions);
+    let Credentials::Password { name, password } = &arrival.credentials else {
+        let why = "send a user name and password with Basic authentication, as `curl -u` does";
+        return Err(Problem::new(Code::Unauthenticated, why));
     };
-    let (name, password) = basic(request.headers.get(AUTHORIZATION).ok_or_else(missing)?)?;
-    let logins = Logins::new(&gateway.client);
-    let from = Connection::of(&request).visitor.address.ip();
-    let issued =
-        despite_outage(|options| logins.issue_token((&name, &password), from, options)).await?;
-    let (token, until_ms) = issued.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
+    let (token, until_ms) =
+        gateway.logins.issue_token(&arrival.ticket.visitor, (name, password)).await?;
     Ok(respond(&IssuedLogin { token, remaining_ms: until_ms.saturating_sub(now_ms()) }))
 }

@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::json::{Change, respond, size};
 use super::parameters::key_of;
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{Limit, Query, RevisionParameter};
 use crate::problem::{Code, Problem};
 
@@ -54,13 +54,13 @@ struct History {
     responses((status = 200, description = "The past changes of the key.", body = History)),
 )]
 pub(super) async fn history(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     Query(HistoryParameters { key, limit, before }): Query<HistoryParameters>,
 ) -> Result<Response, Problem> {
     let key = key_of(&uri, key)?;
     let Limit(limit) = limit.unwrap_or(LIMIT_DEFAULT);
-    let _turn = caller.begin_large_request().await?;
+    let _room = caller.reserve_response(RESPONSE_BYTES_MAX).await?;
     let now = caller.client.query(Txn::get(&key), ReadOptions::default()).await?.result;
     let mut newest = VecDeque::new();
     let mut bytes = 0;
@@ -82,9 +82,9 @@ pub(super) async fn history(
     let late = |_| Problem::new(Code::Unavailable, "reading the history took too long; try again");
     let compacted = timeout(DEFAULT_TIMEOUT, reading).await.map_err(late)??.is_some();
     let changes = move || newest.iter().map(Change::from).collect();
-    caller
-        .convert_read(bytes, move || respond(&History { changes: changes(), more, compacted }))
-        .await
+    Ok(caller
+        .convert(bytes, move || respond(&History { changes: changes(), more, compacted }))
+        .await)
 }
 
 /// Read the past changes of a key given as a query parameter
@@ -93,7 +93,7 @@ pub(super) async fn history(
     responses((status = 200, description = "The past changes of the key.", body = History)),
 )]
 pub(super) async fn history_of_named(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     parameters: Query<HistoryParameters>,
 ) -> Result<Response, Problem> {

@@ -9,13 +9,14 @@ use quorate_client::router::command::{
 };
 use quorate_client::router::{ChangeOptions, Leases, Router};
 use quorate_client::{Key, Revision};
+use quorate_gateway::PAGE_BYTES;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::json::{Applied, RawValue, respond};
 use super::leases::new_lease;
 use super::parameters::{Consistency, LeaseName, key_of, read_options};
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{Flag, Query, RevisionParameter, Time, Upload, is_set, number};
 use crate::problem::{Code, Problem};
 
@@ -69,16 +70,16 @@ pub(super) struct DeleteParameters {
     ),
 )]
 pub(super) async fn read(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,
     Query(parameters): Query<ReadParameters>,
 ) -> Result<Response, Problem> {
-    read_key(&caller.client, key_of(&uri, None)?, &headers, parameters).await
+    read_key(&caller, key_of(&uri, None)?, &headers, parameters).await
 }
 
 pub(super) async fn read_key(
-    client: &Router,
+    caller: &HttpCaller,
     key: Key,
     headers: &HeaderMap,
     ReadParameters { at, level }: ReadParameters,
@@ -86,7 +87,8 @@ pub(super) async fn read_key(
     let wanted = Tag::of(headers, &IF_MATCH)?;
     let known = Tag::of(headers, &IF_NONE_MATCH)?;
     let get = Get { at: at.map(|it| it.0), ..Get::of(Range::Key(key.clone())) };
-    let (mut got, _) = client.get(get, read_options(level)).await?;
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    let (mut got, _) = caller.client.get(get, read_options(level)).await?;
     let item = got.items.pop().ok_or_else(|| no_such_key(&key))?;
     if wanted.is_some_and(|tag| !tag.matches(item.modified)) {
         return Err(condition_failed(Some(item.modified)));
@@ -113,7 +115,7 @@ pub(super) async fn read_key(
     ),
 )]
 pub(super) async fn write(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,
     Query(WriteParameters { key, ttl, lease, keep_lease }): Query<WriteParameters>,
@@ -155,7 +157,7 @@ pub(super) async fn write(
     responses((status = 200, description = "The same responses as for `PUT /v1/kv/{key}`.", body = Applied)),
 )]
 pub(super) async fn write_named(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,
     parameters: Query<WriteParameters>,
@@ -176,7 +178,7 @@ pub(super) async fn write_named(
     ),
 )]
 pub(super) async fn delete(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,
     Query(DeleteParameters { key, prefix }): Query<DeleteParameters>,
@@ -201,7 +203,7 @@ pub(super) async fn delete(
     responses((status = 200, description = "The same responses as for `DELETE /v1/kv/{key}`.", body = Applied)),
 )]
 pub(super) async fn delete_named(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,
     parameters: Query<DeleteParameters>,

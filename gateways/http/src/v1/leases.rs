@@ -3,7 +3,7 @@
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use quorate_client::router::command::Command;
+use quorate_client::router::command::{ANSWER_BYTES_MAX, Command};
 use quorate_client::router::{ChangeOptions, Leases, Router, ShardId};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId};
 use quorate_protocol::time::Millis;
@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::json::{KeyFields, respond};
 use super::parameters::LeaseName;
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{JsonBody, NoParameters, Query, Time, path_rest};
 use crate::problem::{Code, Problem};
 
@@ -47,7 +47,7 @@ struct Lease {
     responses((status = 201, description = "The new lease.", body = Lease)),
 )]
 pub(super) async fn grant(
-    caller: Caller,
+    caller: HttpCaller,
     _: Query<NoParameters>,
     JsonBody(NewLease { ttl, key }): JsonBody<NewLease>,
 ) -> Result<Response, Problem> {
@@ -85,20 +85,20 @@ pub(super) async fn new_lease(
     ),
 )]
 pub(super) async fn describe(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
     let shard = shard_of(&caller.client, &lease).await?;
     let leases = Leases::of_key(&shard, lease.key.as_ref());
-    let _turn = caller.begin_large_request().await?;
+    let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
     let found =
         leases.list(Some(lease.id), DEFAULT_TIMEOUT).await?.pop().ok_or_else(|| ended(&lease))?;
     let ends = leases.ends(lease.id, DEFAULT_TIMEOUT).await?;
     let bytes = found.keys.iter().map(|key| size_of::<Key>() + key.len()).sum();
     let keys = move || found.keys.iter().map(KeyFields::from).collect();
-    caller.convert_read(bytes, move || report(&lease, ends, Some(keys()))).await?
+    caller.convert(bytes, move || report(&lease, ends, Some(keys()))).await
 }
 
 /// Renew a lease
@@ -110,7 +110,7 @@ pub(super) async fn describe(
     ),
 )]
 pub(super) async fn renew(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
@@ -131,7 +131,7 @@ pub(super) async fn renew(
     responses((status = 204, description = "The lease was revoked, or no longer existed.")),
 )]
 pub(super) async fn revoke(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     _: Query<NoParameters>,
 ) -> Result<StatusCode, Problem> {

@@ -13,7 +13,7 @@ use super::json::{Item, RawValue, respond};
 use super::keys::{ReadParameters, read_key};
 use super::parameters::{Consistency, read_options};
 use super::position::{Scope, StreamPosition};
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{Flag, Limit, Query, RevisionParameter, is_set};
 use crate::problem::{Code, Problem};
 
@@ -71,7 +71,7 @@ struct Page {
     ),
 )]
 pub(super) async fn list(
-    caller: Caller,
+    caller: HttpCaller,
     headers: HeaderMap,
     Query(parameters): Query<ListParameters>,
 ) -> Result<Response, Problem> {
@@ -85,8 +85,9 @@ pub(super) async fn list(
                  parameters `at` and `level`",
             ));
         }
-        return read_key(client, key.into(), &headers, ReadParameters { at, level }).await;
+        return read_key(&caller, key.into(), &headers, ReadParameters { at, level }).await;
     }
+    let _room = caller.reserve_response(2 * PAGE_BYTES).await?;
     let whole = Range::prefix(&prefix.unwrap_or_default().into());
     let scope =
         Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
@@ -119,9 +120,9 @@ pub(super) async fn list(
     let next = position.next_key.is_some().then(|| position.encode());
     let bytes = items.iter().map(command::Item::bytes).sum();
     let items = move || items.iter().map(|item| Item::new(item, !keys_only)).collect();
-    caller
-        .convert_read(bytes, move || respond(&Page { items: items(), next, position: moment }))
-        .await
+    Ok(caller
+        .convert(bytes, move || respond(&Page { items: items(), next, position: moment }))
+        .await)
 }
 
 /// Returns the items of a page, and whether more may follow.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use quorate_client::router::command::{Get, Operation, Put, Range, Txn};
+use quorate_client::router::command::{ANSWER_BYTES_MAX, Get, Operation, Put, Range, Txn};
 use quorate_client::router::{LOCKS_PREFIX, Leases, LockQueue, Router, held_condition};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::json::{KeyFields, ValueFields, respond};
 use super::parameters::LeaseName;
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{NoParameters, Query, Time, path_rest};
 use crate::problem::{Code, Problem};
 
@@ -72,17 +72,17 @@ struct Holder {
     ),
 )]
 pub(super) async fn holder(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
-    let _turn = caller.begin_large_request().await?;
+    let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
     let (queue, _) = LockQueue::new(&caller.client, queue_name(&uri)).read().await?;
     let first =
         queue.first().ok_or_else(|| Problem::new(Code::NotFound, "nobody holds this lock"))?;
     let lock = Lock { key: (&first.key).into(), token: first.created.0 };
     let holder = Holder { lock, value: (&first.value).into(), waiting: queue.len() - 1 };
-    caller.convert_read(first.value.len(), move || respond(&holder)).await
+    Ok(caller.convert(first.value.len(), move || respond(&holder)).await)
 }
 
 /// Acquire a lock
@@ -99,7 +99,7 @@ pub(super) async fn holder(
     ),
 )]
 pub(super) async fn lock(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     Query(LockParameters { lease, wait, value }): Query<LockParameters>,
 ) -> Result<Response, Problem> {
@@ -117,7 +117,7 @@ pub(super) async fn lock(
     let name = queue_name(&uri);
     let key = key_in_queue(&name, lease.id);
     let token = enqueue(&caller.client, &key, lease.id, value.unwrap_or_default()).await?;
-    let client = caller.begin_waiting();
+    let client = caller.waiter();
     let queue = LockQueue::new(&client, &name);
     let outcome = async {
         if !wait.is_zero() {
@@ -158,7 +158,7 @@ pub(super) async fn lock(
     ),
 )]
 pub(super) async fn unlock(
-    caller: Caller,
+    caller: HttpCaller,
     uri: Uri,
     Query(UnlockParameters { lease }): Query<UnlockParameters>,
 ) -> Result<StatusCode, Problem> {

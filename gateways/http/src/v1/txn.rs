@@ -9,13 +9,14 @@ use quorate_client::router::command::{
     Target, Txn, TxnResult,
 };
 use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_gateway::answer_bytes;
 use quorate_protocol::list;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::json::{Item, respond};
 use super::parameters::LeaseName;
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{JsonBody, NoParameters, Query};
 use crate::problem::{Code, Problem};
 
@@ -129,19 +130,14 @@ enum OperationJson {
     responses((status = 200, description = "The transaction ran.", body = TransactionResult)),
 )]
 pub(super) async fn txn(
-    caller: Caller,
+    caller: HttpCaller,
     _: Query<NoParameters>,
     JsonBody(Transaction { conditions, then, otherwise }): JsonBody<Transaction>,
 ) -> Result<Response, Problem> {
     let branch = |all: Vec<_>| all.into_iter().map(Operation::convert).collect::<Result<_, _>>();
     let compares = conditions.into_iter().map(Condition::convert).collect::<Result<_, _>>()?;
     let txn = Txn { compares, then: branch(then)?, otherwise: branch(otherwise)? };
-    let reads: Vec<_> =
-        txn.footprints().filter(|it| it.reads).map(|it| it.range.into_owned()).take(2).collect();
-    let _turn = match reads[..] {
-        [] | [Range::Key(_)] => None,
-        _ => caller.begin_large_request().await?,
-    };
+    let _room = caller.reserve_response(answer_bytes(&txn)).await?;
     let result = match txn.is_read() {
         true => caller.client.query(txn, ReadOptions::default()).await?.result,
         false => caller.client.txn(txn).await?.result,

@@ -13,13 +13,15 @@ use quorate_client::Revision;
 use quorate_client::router::command::{Get, KeyChange, Range};
 use quorate_client::router::{Changes, Cut, Listing, ReadOptions, Router};
 use quorate_client::shards::core::one_revision;
+use quorate_gateway::PAGE_BYTES;
+use quorate_transport::admission::limits::GATEWAY_REQUEST_BYTES;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::json::{self, Change};
 use super::position::{Scope, StreamPosition};
-use crate::caller::Caller;
+use crate::caller::HttpCaller;
 use crate::input::{Flag, Query, is_set, number};
 use crate::problem::{Code, Problem};
 
@@ -75,7 +77,7 @@ pub(super) struct WatchParameters {
     ),
 )]
 pub(super) async fn watch(
-    caller: Caller,
+    caller: HttpCaller,
     headers: HeaderMap,
     Query(mut parameters): Query<WatchParameters>,
 ) -> Result<Response, Problem> {
@@ -93,7 +95,7 @@ pub(super) async fn watch(
     let rest = stream::unfold(Some(watching), |watching| async {
         let mut watching = watching?;
         Some(match watching.next().await {
-            Ok(events) => (watching.caller.counted(events.into()), Some(watching)),
+            Ok(events) => (events.into(), Some(watching)),
             Err(problem) => (last_event(&problem).into(), None),
         })
     });
@@ -113,14 +115,18 @@ fn last_event(problem: &Problem) -> String {
 }
 
 struct Watching {
-    caller: Caller,
+    caller: HttpCaller,
+    client: Router,
     changes: Changes,
     position: StreamPosition,
 }
 
 impl Watching {
     /// Starts a watch, and returns it with its first events.
-    async fn begin(caller: Caller, parameters: WatchParameters) -> Result<(Self, Bytes), Problem> {
+    async fn begin(
+        caller: HttpCaller,
+        parameters: WatchParameters,
+    ) -> Result<(Self, Bytes), Problem> {
         let WatchParameters { prefix, key, after, events } = parameters;
         let range = match (prefix, key) {
             (prefix, None) => Range::prefix(&prefix.unwrap_or_default().into()),
@@ -132,7 +138,7 @@ impl Watching {
                 ));
             }
         };
-        let client = caller.begin_waiting();
+        let client = caller.waiter();
         let scope =
             Scope::new(&client, caller.gateway.config.cluster.id(), range, is_set(events)).await?;
         let position = match after.as_deref() {
@@ -148,19 +154,47 @@ impl Watching {
             },
         };
         let mut events = format!("{RETRY}event: ready\nid: {}\ndata: {{}}\n\n", position.encode());
-        let mut watching = Self { caller, changes: position.changes(&client)?, position };
+        let mut watching = Self { caller, changes: position.changes(&client)?, client, position };
         if after.is_some()
             && let Ok(first) = timeout(FIRST_POLL_TIMEOUT, watching.poll()).await
         {
-            events += &watching.events_of(first?).await?;
+            // The client must learn of an error from the status code. It gets long events later, in the stream.
+            match first? {
+                changes if watching.size_of(&changes) <= GATEWAY_REQUEST_BYTES => {
+                    events += &watching.events_of(changes).await;
+                }
+                _ => watching.rewind()?,
+            }
         }
-        let events = watching.caller.counted(events.into());
-        Ok((watching, events))
+        Ok((watching, events.into()))
     }
 
     async fn next(&mut self) -> Result<String, Problem> {
-        let changes = self.poll().await?;
-        self.events_of(changes).await
+        let account = self.caller.account.clone();
+        let mut changes = self.poll().await?;
+        let bytes = self.size_of(&changes);
+        let _room = match account.try_reserve_response(bytes) {
+            Some(room) => room,
+            None => {
+                // Nothing pays for the changes during the wait, so fetch them again afterwards.
+                drop(changes);
+                self.rewind()?;
+                let room = account.reserve_response(bytes.max(PAGE_BYTES)).await;
+                changes = self.poll().await?;
+                room
+            }
+        };
+        Ok(self.events_of(changes).await)
+    }
+
+    /// Forgets the last poll.
+    fn rewind(&mut self) -> Result<(), Problem> {
+        self.changes = self.position.changes(&self.client)?;
+        Ok(())
+    }
+
+    fn size_of(&self, changes: &[KeyChange]) -> usize {
+        changes.iter().map(|change| json::size(change) + self.position.size()).sum()
     }
 
     /// Waits for the next changes. This method is cancel safe.
@@ -184,11 +218,10 @@ impl Watching {
     }
 
     /// Formats the changes of the last poll as events.
-    async fn events_of(&mut self, changes: Vec<KeyChange>) -> Result<String, Problem> {
+    async fn events_of(&mut self, changes: Vec<KeyChange>) -> String {
         let mut position = self.position.clone();
         let cut = self.changes.cut();
-        let bytes = changes.iter().map(|change| json::size(change) + position.size()).sum();
-        let converted = self.caller.convert_read(bytes, move || {
+        let converted = self.caller.convert(self.size_of(&changes), move || {
             let mut events = String::new();
             for change in &changes {
                 if let Some(change) = position.take(change) {
@@ -205,9 +238,9 @@ impl Watching {
             }
             (events, position)
         });
-        let (events, position) = converted.await?;
+        let (events, position) = converted.await;
         self.position = position;
-        Ok(events)
+        events
     }
 }
 

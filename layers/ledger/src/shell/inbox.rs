@@ -5,10 +5,10 @@
 //! used up its time rests. Its requests then stay unanswered, so the transport soon stops reading from that caller.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use quorate_transport::admission::owner;
 
 use crate::format::PublicKey;
 
@@ -40,7 +40,7 @@ pub(super) enum Queue {
 /// The connection that an item has arrived on. The addresses in a queue take turns, and so do the connections of each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Source {
-    pub(super) address: Option<IpAddr>,
+    pub(super) address: Option<owner::Source>,
     pub(super) connection: u64,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Inbox<T> {
 #[derive(Debug)]
 struct Inner<T> {
     /// The non-empty queues.
-    queues: BTreeMap<Queue, Turns<Option<IpAddr>, Connections<T>>>,
+    queues: BTreeMap<Queue, Turns<Option<owner::Source>, Connections<T>>>,
     /// For each queue, the time at which its charged work is paid off.
     paid_at: BTreeMap<Queue, Instant>,
     is_closed: bool,
@@ -215,7 +215,8 @@ mod tests {
         let inbox = Inbox::new();
         let queue = Queue::Unauthenticated;
         for (address, connection) in [(1, 1), (1, 1), (1, 2), (1, 4), (2, 3)] {
-            let source = Source { address: Some([10, 0, 0, address].into()), connection };
+            let source =
+                Source { address: Some(owner::Source::of([10, 0, 0, address].into())), connection };
             inbox.push(queue, source, connection);
         }
         inbox.forget(Source { address: None, connection: 4 });

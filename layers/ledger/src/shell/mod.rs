@@ -14,7 +14,6 @@ mod runner;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +21,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::time::Millis;
-use quorate_transport::wire::connection::READ_CHUNK_BYTES;
+use quorate_transport::admission::owner;
 use quorate_transport::{Accepted, Listener, Service, serve_channel};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -149,25 +148,18 @@ fn key_of(principal: &Principal) -> Option<PublicKey> {
     [first, second].concat().try_into().ok().map(PublicKey)
 }
 
-/// Returns the part of an address that one client cannot choose freely.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address @ IpAddr::V4(_) => address,
-    }
-}
-
 async fn serve(accepted: Accepted, connection: u64, shared: Arc<Shared>) {
     let key = key_of(accepted.peer());
-    let source = Source { address: Some(network_of(accepted.address().ip())), connection };
+    let source = Source { address: Some(owner::Source::of(accepted.origin().ip())), connection };
     let machine = Some(shared.queue_of(key.as_ref())).filter(|it| matches!(it, Queue::Machine(_)));
     // A machine must not escape its time budget by reconnecting.
     while let Some(end) = machine.and_then(|queue| shared.inbox.rests_until(queue)) {
         tokio::time::sleep_until(end.into()).await;
     }
     let mut connection = accepted.into_connection();
-    // The transport has no memory for the long frames of unauthenticated clients, so they would wait forever.
-    connection.limit_frames(if key.is_some() { ASK_BYTES_MAX } else { READ_CHUNK_BYTES });
+    if key.is_some() {
+        connection.limit_frames(ASK_BYTES_MAX);
+    }
     let serving = serve_channel(connection, |LedgerRequest::Ask { ask }, responder| {
         let queue = match shared.queue_of(key.as_ref()) {
             Queue::Machine(key) if !matches!(ask, Ask::Tell(_)) => Queue::MachineCalls(key),

@@ -22,9 +22,6 @@ use super::work::TurnQueue;
 /// The user of an account. All clients without a user share the account `None`.
 pub(crate) type AccountId = Option<Name>;
 
-/// The maximum memory for a limited user's subscriptions on one gateway.
-const SUBSCRIPTION_BYTES_MAX: usize = 64 << 20;
-
 /// The approximate memory used by one entry of an inbox.
 const OFFER_BYTES: usize = 96;
 
@@ -114,7 +111,7 @@ pub(crate) struct Reservation {
 
 impl Account {
     /// Creates an account. `gateway_memory` counts the memory of all accounts.
-    pub(crate) fn new(gateway_memory: &Arc<Budget>) -> Self {
+    pub(crate) fn new(gateway_memory: &Arc<Budget>, subscription_memory: Arc<Budget>) -> Self {
         let memory = Arc::new(Budget::new(usize::MAX));
         Self {
             connections: BTreeSet::new(),
@@ -131,7 +128,7 @@ impl Account {
             undelivered: VecDeque::new(),
             memory,
             fetched_charges: PerKey::default(),
-            subscription_memory: Arc::new(Budget::new(SUBSCRIPTION_BYTES_MAX)),
+            subscription_memory,
             retained_memory: Arc::new(Budget::new(usize::MAX)),
         }
     }

@@ -240,7 +240,8 @@ impl Broker {
     /// closed first, so that its last packets and its progress are stored.
     fn connected(&mut self, id: ConnectionId, hello: Hello) {
         let account = hello.who.account();
-        let new_account = || Account::new(self.shared.mirror.memory());
+        let new_account =
+            || Account::new(self.shared.mirror.memory(), hello.subscription_memory.clone());
         self.shared
             .accounts
             .all

@@ -1,12 +1,14 @@
 //! The inputs and outputs of a broker.
 
 use core::net::SocketAddr;
+use std::sync::Arc;
 
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Get, GetResult, KeyChange, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
+use quorate_transport::admission::budget::Budget;
 use rmqtt_codec::v5::{Connect, DisconnectReasonCode, Packet};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +28,7 @@ pub struct Clock {
     pub time: Timestamp,
 }
 
-/// The limits that follow from the cluster's settings.
+/// The limits that follow from the cluster's settings, and from the machine's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum size of the message log, and the maximum age of its messages.
@@ -35,6 +37,8 @@ pub struct Limits {
     /// The maximum size of one user's sessions in the store, with their wills and subscriptions. It does not apply to
     /// root, or to clients without a user.
     pub user_bytes_max: usize,
+    /// The maximum memory for messages queued for connected devices. Beyond it, the shedder frees half of this memory.
+    pub queued_bytes_max: usize,
 }
 
 /// Identifies a connection within a process. Ids are never reused.
@@ -49,6 +53,8 @@ pub struct Hello {
     pub version: Version,
     pub connect: Connect,
     pub limits: UserLimits,
+    /// The budget that pays for the subscriptions of the user's connections.
+    pub subscription_memory: Arc<Budget>,
 }
 
 /// The limits that an administrator has set for one user. `None` leaves only the limits that apply to every user.
@@ -95,7 +101,7 @@ pub enum Effect {
     /// Call the store, and deliver the result as [`Input::Reply`].
     Call(Call),
     /// Write to the audit log that a user has reached a limit.
-    Audit(Principal, String),
+    Audit(ConnectionId, Principal, String),
 }
 
 #[derive(Debug)]

@@ -16,11 +16,6 @@ use super::io::ConnectionId;
 use super::shared::Shared;
 use super::work::LOOKUP_NS;
 
-/// The maximum memory for messages queued for devices, excluding the message log. When the limit is exceeded, the
-/// shedder frees half of this memory.
-const QUEUED_BYTES_MAX: usize = 64 << 20;
-const TARGET_BYTES: usize = QUEUED_BYTES_MAX / 2;
-
 /// The minimum interval between two rounds. The shell frees unwritten output only after a step.
 const INTERVAL: Millis = Millis(20);
 
@@ -35,7 +30,7 @@ pub(crate) struct Shedder {
 
 impl Shedder {
     pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
-        (shared.mirror.queued_bytes() > QUEUED_BYTES_MAX).then_some(self.next_at)
+        (shared.mirror.queued_bytes() > shared.limits.queued_bytes_max).then_some(self.next_at)
     }
 
     /// Runs a round, if one is due.
@@ -59,7 +54,7 @@ impl Shedder {
         let mut laggards = BTreeMap::new();
         while let Some((bytes, id)) = accounts.pop() {
             let of_gateway = shared.mirror.queued_bytes().saturating_sub(being_freed);
-            if of_gateway.min(of_accounts) <= TARGET_BYTES {
+            if of_gateway.min(of_accounts) <= shared.limits.queued_bytes_max / 2 {
                 return;
             }
             let account = shared.accounts.of(&id);

@@ -30,6 +30,7 @@ use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
 use quorate_process::port::{Port, is_loopback, with_port};
+use quorate_transport::admission::limits::limits;
 use quorate_transport::listen::devices::{CertificateFiles, DeviceTls, PortCertificate};
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value as Json;
@@ -136,7 +137,8 @@ impl Mqtt {
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let of_relay = 2 * quorate_transport::relay::forward::connections_max(files);
         let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
-        let sockets_max = spare / ports.len();
+        let limits = limits().devices.within(spare / ports.len());
+        let hosts = assembly.hosts.clone();
         let connect = assembly.connector();
         let node = assembly.node.clone();
         let monitor = Monitor::default();
@@ -145,7 +147,7 @@ impl Mqtt {
             let mut listeners = Vec::new();
             for (port, tls, needs_login) in ports {
                 let socket = port.into_listener()?;
-                listeners.push(Listener { socket, tls, needs_login, sockets_max });
+                listeners.push(Listener { socket, tls, needs_login, limits, hosts: hosts.clone() });
             }
             tokio::select! {
                 ended = serve(listeners, connect()?, node, monitor) => match ended? {},

@@ -7,9 +7,10 @@ use quorate_client::router::command::{
     Answer, Command, CommandError, LimitError, Operation, OperationResult, Txn,
 };
 use quorate_client::router::{ChangeOptions, Denial, Level, ReadOptions, Refused, Router};
-use quorate_gateway::Logins;
 use quorate_protocol::access::Principal;
-use quorate_transport::admission::audit;
+use quorate_protocol::rpc::kv::Principals;
+use quorate_transport::admission::audit::{self, Origin};
+use quorate_transport::dial::stub::within;
 
 use crate::core::{Failure, Reply, Request};
 
@@ -20,9 +21,14 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// waiting.
 const PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) async fn call(client: &Router, request: Request) -> Result<Reply, Failure> {
+/// `from` is the device whose connection makes the call.
+pub(super) async fn call(
+    client: &Router,
+    request: Request,
+    from: &Origin,
+) -> Result<Reply, Failure> {
     let is_own = !matches!(&request, Request::Change { who, .. } if *who != Principal::Machine);
-    let outcome = attempt(client, request).await;
+    let outcome = attempt(client, request, from).await;
     let may_pass =
         |failure: &Failure| is_own || matches!(failure, Failure::Unavailable | Failure::Unknown);
     if outcome.as_ref().is_err_and(may_pass) {
@@ -31,7 +37,7 @@ pub(super) async fn call(client: &Router, request: Request) -> Result<Reply, Fai
     outcome
 }
 
-async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
+async fn attempt(client: &Router, request: Request, from: &Origin) -> Result<Reply, Failure> {
     let options = ReadOptions::default().timeout(TIMEOUT);
     match request {
         Request::Change { who, txn, needs_room } => {
@@ -46,19 +52,25 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
                     Refused::Invalid { why } | Refused::InvalidValue { why, .. },
                 )) => {
                     // Log the refusal, because an MQTT 3 device is not notified of it.
-                    audit::refusal(&who, format_args!("refused an MQTT message: {why}"));
+                    audit::refusal(from, &who, format_args!("refused an MQTT message: {why}"));
                     Err(Failure::Invalid(why))
                 }
                 Err(Error::Failed(CommandError::Limit(why)))
                     if matches!(*why, LimitError::Quota { .. }) =>
                 {
                     audit::refusal(
+                        from,
                         &who,
                         format_args!("refused a retained MQTT message of {who}: {why}"),
                     );
                     Err(Failure::OverQuota)
                 }
-                Err(error) => Err(failure_of(error)),
+                Err(error) => {
+                    if let Error::Refused(Refused::Denied(denial)) = &error {
+                        audit::refusal(from, &who, format_args!("denied: {}", denial.brief()));
+                    }
+                    Err(failure_of(error))
+                }
             }
         }
         Request::Revision => {
@@ -73,11 +85,12 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
                 _ => Err(Failure::Unavailable),
             }
         }
-        Request::Permissions(users) => Logins::new(client)
-            .permissions(users, TIMEOUT)
-            .await
-            .map(Reply::Permissions)
-            .map_err(failure_of),
+        Request::Permissions(users) => {
+            let node = client.calls(Level::Weak);
+            let found = node.permissions(within(TIMEOUT), Principals(users)).await;
+            let found = found.map_err(Error::from).and_then(|it| it.map_err(Error::Refused));
+            found.map(Reply::Permissions).map_err(failure_of)
+        }
     }
 }
 

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use quorate_protocol::access::Principal;
-use quorate_transport::admission::budget::{Budget, Held};
-use quorate_transport::listen::devices::{DeviceVisitor, HANDSHAKE_TIMEOUT};
+use quorate_transport::admission::account::{Account, accounts};
+use quorate_transport::admission::audit::{self, Origin};
+use quorate_transport::admission::budget::Held;
+use quorate_transport::listen::browser::Hosts;
+use quorate_transport::listen::devices::HANDSHAKE_TIMEOUT;
+use quorate_transport::listen::port::Visitor;
 use quorate_transport::tls::Socket;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
 use tokio::sync::{Notify, Semaphore};
@@ -32,9 +36,7 @@ const CONNECT_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum memory for one user's packets that are being received or wait for the store. Once the limit is reached,
-/// each of the user's connections buffers at most [`OWN_BYTES`] of input.
-const USER_BYTES_MAX: usize = 64 << 20;
+/// The input that a connection may buffer even if its user's account has no room.
 const OWN_BYTES: usize = 4 << 10;
 
 /// The number of bytes read ahead on a busy connection.
@@ -54,12 +56,12 @@ const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) gateway: Arc<Gateway>,
-    pub(super) is_loopback: bool,
+    pub(super) hosts: Hosts,
     /// The principal of a device that has neither a certificate nor a password.
     pub(super) nobody: Principal,
 }
 
-pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<DeviceVisitor>) {
+pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>) {
     let mut wire = Wire::new(socket);
     // Box this future, because it is large and this task may live for months.
     if let Some(mut device) = Box::pin(admit(&port, &mut wire, &visitor)).await
@@ -71,25 +73,28 @@ pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<DeviceVi
 }
 
 /// Reads the CONNECT, logs the device in, and registers it with the broker. Returns `None` if the device is rejected.
-async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<Device> {
+async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device> {
     let gateway = &port.gateway;
     let mut peer = Some(visitor.principal.clone())
         .filter(|it| *it != Principal::Unknown)
         .unwrap_or(port.nobody.clone());
     let first =
-        timeout(CONNECT_TIMEOUT, read_connect(wire, port.is_loopback, &mut peer)).await.ok()??;
+        timeout(CONNECT_TIMEOUT, read_connect(wire, &port.hosts, &mut peer)).await.ok()??;
     let (mut codec, reason) = match first {
         Ok((codec, connect)) => match wait_and_log_in(port, &connect, peer, visitor).await {
             Ok(LoggedIn { who, limits }) => {
-                visitor.acts_as(&who);
+                let origin = visitor.origin;
+                audit::login(&origin, &who, "connected to the MQTT port");
+                let account = accounts().of(&who, origin.ip());
                 let hello = Hello {
                     who,
-                    address: visitor.address,
+                    address: origin.address.expect("a device is not this process"),
                     version: codec.version(),
                     connect,
                     limits,
+                    subscription_memory: account.changes.clone(),
                 };
-                return Some(Device::new(gateway.clone(), codec, hello));
+                return Some(Device::new(gateway.clone(), codec, hello, (origin, account)));
             }
             Err(reason) => (codec, reason),
         },
@@ -110,7 +115,7 @@ async fn wait_and_log_in(
     port: &Port,
     connect: &Connect,
     peer: Principal,
-    visitor: &DeviceVisitor,
+    visitor: &Visitor,
 ) -> Result<LoggedIn, ConnectAckReason> {
     let gateway = &port.gateway;
     let unavailable = |_| ConnectAckReason::ServerUnavailable;
@@ -119,19 +124,20 @@ async fn wait_and_log_in(
     }
     let mut standing = gateway.node.standing();
     drop(timeout(READY_TIMEOUT, standing.wait_for(|it| it.is_current)).await.map_err(unavailable)?);
-    let login = log_in(&gateway.client, connect, peer, visitor.address.ip());
+    let login = log_in(&gateway.client, connect, peer, &visitor.origin);
     let logged_in = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
     device_authority::check_login(&gateway.client, visitor, &logged_in.who).await?;
     gateway.wanted.notify_one();
     let mut is_running = gateway.is_running.subscribe();
     drop(timeout(READY_TIMEOUT, is_running.wait_for(|it| *it)).await.map_err(unavailable)?);
+    visitor.slot.log_in(&logged_in.who).map_err(|_| ConnectAckReason::ServerUnavailable)?;
     Ok(logged_in)
 }
 
 /// Reads and decodes the CONNECT. Returns `None` if the peer disconnects before it has sent a packet.
 async fn read_connect(
     wire: &mut Wire,
-    is_loopback: bool,
+    hosts: &Hosts,
     peer: &mut Principal,
 ) -> Option<Result<(Codec, Connect), BadConnect>> {
     while wire.input.is_empty() {
@@ -139,7 +145,7 @@ async fn read_connect(
     }
     if wire.input[0] == b'G' {
         let upgrade = loop {
-            match websocket::upgrade(&wire.input, is_loopback) {
+            match websocket::upgrade(&wire.input, hosts) {
                 Ok(Some(upgrade)) => break upgrade,
                 Ok(None) => read_more(wire, websocket::REQUEST_BYTES_MAX).await?,
                 Err(websocket::WebSocketClosed) => {
@@ -184,8 +190,9 @@ struct Device {
     gateway: Arc<Gateway>,
     id: ConnectionId,
     wake: Arc<Notify>,
-    /// The connection's reservation in its user's budget.
+    /// The charge for packets that are being received, or wait for the store.
     held: Held,
+    _account: Arc<Account>,
     read_turns: Arc<Semaphore>,
     /// The input passed to the broker since the connection's last turn.
     busy_bytes: usize,
@@ -202,22 +209,36 @@ struct InputAllowance {
 }
 
 impl Device {
-    fn new(gateway: Arc<Gateway>, codec: Codec, hello: Hello) -> Self {
+    fn new(
+        gateway: Arc<Gateway>,
+        codec: Codec,
+        hello: Hello,
+        (origin, account): (Origin, Arc<Account>),
+    ) -> Self {
         let wake = Arc::new(Notify::new());
-        let held = gateway.budgets.get(hello.who.account(), || Budget::new(USER_BYTES_MAX)).hold(0);
+        let held = account.requests.hold(0);
         let read_turns =
             gateway.read_turns.get(hello.who.account(), || Semaphore::new(BUSY_READS_MAX));
         let mut hub = gateway.lock();
         hub.last_connection += 1;
         let id = ConnectionId(hub.last_connection);
-        let mut outbox = Outbox::new(codec, wake.clone());
+        let mut outbox = Outbox::new(codec, origin, wake.clone());
         if hub.broker.is_none() {
             outbox.give_up();
         }
         hub.outboxes.insert(id, outbox);
         gateway.give(&mut hub, gateway.clock(), Input::Connected(id, Box::new(hello)));
         drop(hub);
-        Self { gateway, id, wake, held, read_turns, busy_bytes: 0, is_closed: false }
+        Self {
+            gateway,
+            id,
+            wake,
+            held,
+            _account: account,
+            read_turns,
+            busy_bytes: 0,
+            is_closed: false,
+        }
     }
 
     /// Runs until the broker ends the connection.

@@ -7,7 +7,7 @@ use quorate_admin::Access;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{Name, Principal, Proof};
 use quorate_transport::admission::audit;
-use quorate_transport::listen::devices::{DeviceVisitor, Issuer};
+use quorate_transport::listen::port::{Issuer, Visitor};
 use rmqtt_codec::v5::ConnectAckReason as Reason;
 
 use super::calls::TIMEOUT;
@@ -18,7 +18,7 @@ use super::calls::TIMEOUT;
 /// Fails with the reason code to send to the device.
 pub(super) async fn check_login(
     client: &Router,
-    visitor: &DeviceVisitor,
+    visitor: &Visitor,
     who: &Principal,
 ) -> Result<(), Reason> {
     let Principal::User(identity) = who else { return Ok(()) };
@@ -40,10 +40,10 @@ pub(super) async fn check_login(
         }
         Some(_) => return Ok(()),
     };
-    let from = visitor.address.ip();
     audit::refusal(
+        &visitor.origin,
         &Principal::Unauthenticated,
-        format_args!("rejected a login from {from}: its certificate names the user {name}, {why}"),
+        format_args!("rejected a login: its certificate names the user {name}, {why}"),
     );
     Err(Reason::NotAuthorized)
 }

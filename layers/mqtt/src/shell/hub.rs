@@ -15,8 +15,8 @@ use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_transport::OwnNode;
-use quorate_transport::admission::audit;
-use quorate_transport::admission::budget::{Budget, PerKey};
+use quorate_transport::admission::audit::{self, Origin};
+use quorate_transport::admission::budget::PerKey;
 use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::calls;
 use super::outbox::{Outbox, State};
 use super::readiness::Readiness;
-use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input};
+use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input, Requester};
 
 /// The time that a graceful shutdown waits for the gateway to revoke its lease. The timeout is needed because the
 /// revocation cannot succeed without a majority.
@@ -106,8 +106,6 @@ pub(super) struct Gateway {
     pub(super) is_running: watch::Sender<bool>,
     /// A copy of the broker's figures for the node's status, so that the node never waits for the broker's lock.
     pub(super) reported: watch::Sender<Option<DeviceCounts>>,
-    /// The per-user memory budgets for packets that have not reached the store yet.
-    pub(super) budgets: PerKey<Option<Name>, Budget>,
     /// The per-user permits for reading from a busy connection.
     pub(super) read_turns: PerKey<Option<Name>, Semaphore>,
 }
@@ -126,7 +124,6 @@ impl Gateway {
             wanted: Notify::new(),
             is_running: watch::Sender::new(false),
             reported,
-            budgets: PerKey::default(),
             read_turns: PerKey::default(),
         })
     }
@@ -219,14 +216,18 @@ impl Gateway {
         for effect in broker.advance(self.clock()) {
             let (id, effect) = match effect {
                 Effect::Call(call) => {
+                    let from = match call.caller {
+                        Requester::Connection(id) => origin_of(outboxes, id),
+                        _ => Origin::default(),
+                    };
                     tokio::spawn(essential(
                         "a call of the broker to the store",
-                        self.clone().call(call, *run),
+                        self.clone().call(call, from, *run),
                     ));
                     continue;
                 }
-                Effect::Audit(who, text) => {
-                    audit::refusal(&who, text);
+                Effect::Audit(id, who, text) => {
+                    audit::refusal(&origin_of(outboxes, id), &who, text);
                     continue;
                 }
                 Effect::Send(id, _)
@@ -250,13 +251,17 @@ impl Gateway {
         broker.next_timer()
     }
 
-    async fn call(self: Arc<Self>, call: Call, run: u64) {
-        let outcome = calls::call(&self.client, call.request).await;
+    async fn call(self: Arc<Self>, call: Call, from: Origin, run: u64) {
+        let outcome = calls::call(&self.client, call.request, &from).await;
         let mut hub = self.lock();
         if hub.run == run {
             self.give(&mut hub, self.clock(), Input::Reply(call.caller, outcome));
         }
     }
+}
+
+fn origin_of(outboxes: &HashMap<ConnectionId, Outbox>, id: ConnectionId) -> Origin {
+    outboxes.get(&id).map(|it| it.origin).unwrap_or_default()
 }
 
 /// Lets the sockets, the lease and the feed run between two steps. A call to the store passes through several tasks,

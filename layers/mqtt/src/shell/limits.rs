@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Timestamp};
+use quorate_transport::admission::limits::limits;
 use tokio::time::{Instant, timeout_at};
 
 use super::hub::Gateway;
@@ -57,6 +58,7 @@ pub(super) fn limits_of(settings: &Settings, grace: Grace) -> Limits {
         log_bytes_max: capped(log_bytes.unwrap_or(settings.mqtt_log_bytes)),
         log_keep: log_keep.unwrap_or(settings.mqtt_log_keep_ms),
         user_bytes_max: capped(USER_BYTES_MAX),
+        queued_bytes_max: limits().device_queue_bytes,
     }
 }
 

@@ -4,17 +4,15 @@
 //! A login takes at most one read of the store, because thousands of devices may log in at once.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use quorate_client::Error;
 use quorate_client::router::command::{Get, Operation, OperationResult, Range, Txn};
 use quorate_client::router::{ReadOptions, Router};
-use quorate_gateway::Logins;
+use quorate_gateway::{check_password, reject_password};
 use quorate_protocol::access::{Name, Principal, Proof, SystemKey, User};
 use quorate_protocol::exact;
 use quorate_protocol::record::{Key, Value};
-use quorate_transport::admission::audit;
-use quorate_transport::password::PasswordKey;
+use quorate_transport::admission::audit::{self, Origin};
 use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
 use serde::de::DeserializeOwned;
 
@@ -40,14 +38,11 @@ pub(super) async fn log_in(
     client: &Router,
     connect: &Connect,
     peer: Principal,
-    from: IpAddr,
+    from: &Origin,
 ) -> Result<LoggedIn, Reason> {
     let credentials = connect.username.as_ref().zip(connect.password.as_ref());
     if credentials.is_none() && peer == Principal::Unauthenticated {
-        audit::refusal(
-            &peer,
-            format_args!("rejected a connection from {from}: the MQTT client did not log in"),
-        );
+        audit::refusal(from, &peer, "rejected a connection: the MQTT client did not log in");
         return Err(Reason::NotAuthorized);
     }
     let users = match credentials {
@@ -103,7 +98,7 @@ impl LoginState {
         &self,
         users: &[Name],
         password: &[u8],
-        from: IpAddr,
+        from: &Origin,
     ) -> Result<Principal, Reason> {
         for name in users {
             if let Some(who) = self.check_password(name, password, from).await {
@@ -111,7 +106,7 @@ impl LoginState {
             }
         }
         let name = users.iter().find(|name| self.user(name).is_some()).or(users.last());
-        Logins::reject(name, from).await;
+        reject_password(name, from).await;
         Err(Reason::BadUserNameOrPassword)
     }
 
@@ -119,19 +114,18 @@ impl LoginState {
         &self,
         name: &Name,
         password: &[u8],
-        from: IpAddr,
+        from: &Origin,
     ) -> Option<Principal> {
         let user = self.user(name)?;
         let login: Option<LoginRecord> = self.attribute(name, attributes::login_name());
         if let Some(hash) = login.as_ref().and_then(|login| login.imported_hash(&user)) {
-            let is_correct = MosquittoHash::parse(hash).ok()?.verify(password, name, from).await;
+            let is_correct =
+                MosquittoHash::parse(hash).ok()?.verify(password, name, from.ip()).await;
             let proof = Proof::Password(user.password_set_at);
             return is_correct.then(|| Principal::user(name.clone(), proof));
         }
-        let salt = user.password?.salt;
         let password = std::str::from_utf8(password).ok()?;
-        let key = PasswordKey::derive_in_turn(salt, name.as_str(), password, Some(from)).await;
-        key.log_in(name.clone(), &user)
+        Some(check_password(name, &user, password, from).await?.0)
     }
 
     fn user(&self, name: &Name) -> Option<User> {

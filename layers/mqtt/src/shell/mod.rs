@@ -31,6 +31,8 @@ use std::sync::Arc;
 use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
+use quorate_transport::admission::limits::PortLimits;
+use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::devices::{DeviceTls, serve_devices};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -46,8 +48,9 @@ pub struct Listener {
     pub tls: Option<DeviceTls>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
-    /// The number of file descriptors that the port may use: see [`quorate_transport::listen::devices`].
-    pub sockets_max: usize,
+    pub limits: PortLimits,
+    /// The host names under which a web page may use WebSocket without a password.
+    pub hosts: Vec<String>,
 }
 
 /// Serves devices until the process exits.
@@ -65,10 +68,14 @@ pub async fn serve(
 ) -> io::Result<Infallible> {
     let gateway = Gateway::new(client, node, monitor);
     let mut ports = JoinSet::new();
-    for Listener { socket, tls, needs_login, sockets_max } in listeners {
+    for Listener { socket, tls, needs_login, limits, hosts } in listeners {
         let port = Arc::new(Port {
             gateway: gateway.clone(),
-            is_loopback: socket.local_addr()?.ip().is_loopback(),
+            hosts: Hosts {
+                names: hosts,
+                is_loopback: socket.local_addr()?.ip().is_loopback(),
+                has_tls: tls.is_some(),
+            },
             nobody: if needs_login || tls.is_some() {
                 Principal::Unauthenticated
             } else {
@@ -76,7 +83,7 @@ pub async fn serve(
             },
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
-        ports.spawn(serve_devices(socket, tls, sockets_max, serve));
+        ports.spawn(serve_devices(socket, tls, limits, serve));
     }
     tokio::select! {
         Some(Err(panicked)) = ports.join_next() => Err(panicked.into()),

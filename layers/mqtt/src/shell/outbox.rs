@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use quorate_transport::admission::audit::Origin;
 use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode, Packet};
 use tokio::sync::Notify;
 
@@ -15,6 +16,7 @@ use crate::core::refusal;
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub(super) codec: Codec,
+    pub(super) origin: Origin,
     chunks: VecDeque<Bytes>,
     /// The output that follows `chunks`.
     tail: BytesMut,
@@ -35,9 +37,10 @@ pub(super) enum State {
 }
 
 impl Outbox {
-    pub(super) fn new(codec: Codec, wake: Arc<Notify>) -> Self {
+    pub(super) fn new(codec: Codec, origin: Origin, wake: Arc<Notify>) -> Self {
         Self {
             codec,
+            origin,
             chunks: VecDeque::new(),
             tail: BytesMut::new(),
             state: State::Open,

@@ -175,7 +175,7 @@ async fn wait_for_router(gateway: &Gateway) {
         if !has_key(gateway, records::all_keys()).await {
             let txn = Txn::of([records::put(records::wanted_key(), &())]);
             let request = Request::Change { who: Principal::Machine, txn, needs_room: false };
-            let _ = call(&gateway.client, request).await;
+            let _ = call(&gateway.client, request, &Default::default()).await;
         }
         if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
             tracing::error!(

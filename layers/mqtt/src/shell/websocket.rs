@@ -7,7 +7,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quorate_transport::listen::browser;
+use quorate_transport::listen::browser::{self, Hosts};
 
 /// The maximum size of the upgrade request.
 pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;
@@ -44,7 +44,7 @@ pub(super) struct Upgrade {
 pub(super) struct WebSocketClosed;
 
 /// Parses and answers the upgrade request. Returns `None` if the request is incomplete.
-pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>, WebSocketClosed> {
+pub(super) fn upgrade(bytes: &[u8], hosts: &Hosts) -> Result<Option<Upgrade>, WebSocketClosed> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
     let httparse::Status::Complete(request_bytes) =
@@ -70,7 +70,9 @@ pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>
         STANDARD.encode(digest),
         protocol.map(|it| format!("Sec-WebSocket-Protocol: {it}\r\n")).unwrap_or_default()
     );
-    let is_foreign = browser::check(header("host"), header("origin"), is_loopback).is_err();
+    // A browser always names its page.
+    let is_rebound = header("origin").is_some() && hosts.check(header("host")).is_err();
+    let is_foreign = is_rebound || browser::is_cross_origin(header("host"), header("origin"));
     Ok(Some(Upgrade { request_bytes, response, is_foreign }))
 }
 
@@ -173,15 +175,15 @@ mod tests {
     fn the_example_of_the_standard_is_accepted() {
         let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nUpgrade: WebSocket\r\nOrigin: http://example.com\r\n\
             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: chat, mqtt\r\n\r\n";
-        assert!(upgrade(&request.as_bytes()[..40], true).unwrap().is_none());
-        let accepted = upgrade(request.as_bytes(), true).unwrap().unwrap();
+        assert!(upgrade(&request.as_bytes()[..40], &Hosts::default()).unwrap().is_none());
+        let accepted = upgrade(request.as_bytes(), &Hosts::default()).unwrap().unwrap();
         assert!(
             accepted
                 .response
                 .contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n")
         );
         assert!(accepted.is_foreign);
-        assert!(upgrade(b"GET / HTTP/1.1\r\n\r\n", true).is_err());
+        assert!(upgrade(b"GET / HTTP/1.1\r\n\r\n", &Hosts::default()).is_err());
     }
 
     #[test]

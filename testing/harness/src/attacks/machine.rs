@@ -28,6 +28,8 @@ pub struct Machine {
     /// The name of the machine and of its certificate.
     name: &'static str,
     has_tls: bool,
+    /// The words that come before the program in the command that starts the machine.
+    launcher: Vec<String>,
     /// The working directory, shared by all machines of a cluster.
     dir: Rc<TempDir>,
 }
@@ -94,6 +96,7 @@ impl Machine {
             etcd: free_address(),
             name,
             has_tls,
+            launcher: Vec::new(),
             dir,
         }
     }
@@ -104,8 +107,18 @@ impl Machine {
             quorate_command(["serve", "--cluster", cluster, "--listen", &self.server]);
         command.args(["--http", &self.http, "--etcd", &self.etcd]).args(more);
         command.arg("--data").arg(self.data()).args(self.tls_args(self.name));
+        if let Some((launcher, words)) = self.launcher.split_first() {
+            let mut outer = Command::new(launcher);
+            outer.args(words).arg(command.get_program()).args(command.get_args());
+            command = outer;
+        }
         command.current_dir(self.dir.path());
         self.daemon.start_listening(command).await;
+    }
+
+    /// Starts the machine through another program from now on, for example in a container.
+    pub fn launch_with(&mut self, launcher: Vec<String>) {
+        self.launcher = launcher;
     }
 
     /// Starts the machine as a one-machine cluster, and waits until the cluster is available.

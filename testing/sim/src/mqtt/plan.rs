@@ -123,6 +123,7 @@ impl Plan {
             },
             log_keep: Millis(if rng.percent(10) { 2_000 } else { UNLIMITED as u64 }),
             user_bytes_max: UNLIMITED,
+            queued_bytes_max: 64 << 20,
         };
         let has_groups = rng.percent(50);
         Self {

@@ -129,7 +129,7 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
             denial(timeout(SHORT_TIMEOUT, watch.next()).await.expect("the watch hangs"));
             machine.run_ok(user, &write);
         }
-        machine.refuses("leaked-root", &["settings", "set", "client_rate", "9"], "revoked");
+        machine.refuses("leaked-root", &["settings", "set", "key_bytes_max", "999B"], "revoked");
 
         machine.run_ok("root", &["certs", "revoke", "--all-of", "bob"]);
         machine.refuses("bob", &write, "revoked");

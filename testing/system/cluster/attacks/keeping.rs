@@ -42,7 +42,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
     block_on(async {
         let old = Machine::with_passwords().await;
         old.run_ok("root", &["txn", "write secret v", "write app/k v"]);
-        old.run_ok("root", &["settings", "set", "client_rate", "98765"]);
+        old.run_ok("root", &["settings", "set", "key_bytes_max", "9876B"]);
         old.run_ok("root", &["backup", "all"]);
 
         let new = Machine::plain().await;
@@ -54,7 +54,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
         web::token(&new.etcd, "alice", PASSWORD);
         new.refuses("alice", &["read", "secret"], "may not read");
         assert_eq!(new.run_ok("root", &["user", "list"]), old.run_ok("root", &["user", "list"]));
-        assert!(new.run_ok("root", &["settings"]).contains("98765"));
+        assert!(new.run_ok("root", &["settings"]).contains("9876"));
     });
 }
 
@@ -62,7 +62,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
 fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
     block_on(async {
         let machine = Machine::with_certificates().await;
-        machine.run_ok("root", &["settings", "set", "client_rate", "98765"]);
+        machine.run_ok("root", &["settings", "set", "key_bytes_max", "9876B"]);
         machine.run_ok("root", &["user", "remove", "bob"]);
         machine.run_ok("root", &["auth", "disable"]);
         for what in [
@@ -70,7 +70,7 @@ fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
             "add user alice",
             "allow role app to read and write",
             "grant the role app to alice",
-            "set client_rate to",
+            "set key_bytes_max to",
             "remove user bob",
             "disable access control",
         ] {

@@ -13,7 +13,7 @@ use quorate_harness::attacks::web::{self, Connection};
 use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Role};
 use quorate_protocol::time::Millis;
-use quorate_transport::wire::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{KnownCluster, Link, Service};
 use tokio::task::JoinSet;
 

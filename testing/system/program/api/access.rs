@@ -45,19 +45,9 @@ async fn a_token_has_the_permissions_of_its_user_and_ends_with_the_password() {
 }
 
 #[tokio::test]
-async fn the_streams_of_one_user_leave_room_for_the_others() {
+async fn an_unauthenticated_client_is_rejected_before_its_body_arrives() {
     let machine = Machine::with_passwords().await;
     let http = &machine.http;
-    let alice = bearer(http, "alice");
-    let streams: Vec<_> =
-        (0..600).map_while(|_| Events::open(http, "prefix=app/", &alice, "")).collect();
-    assert!((500..=512).contains(&streams.len()), "{}", streams.len());
-    assert_eq!(get(http, "/v1/kv/app/k", &alice).0, 429);
-    assert_eq!(call(http, "PUT /v1/kv/app/k", &basic("bob", PASSWORD), "v").0, 200);
-    drop(streams);
-    wait_until("closed streams no longer count", || get(http, "/v1/kv/app/k", &alice).0 == 200);
-
-    // The server rejects an unauthenticated client without waiting for the request body.
     let mut connection = Connection::open(http);
     connection
         .write("PUT /v1/kv/app/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\n");

@@ -130,7 +130,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
     let view = Promise { epoch: status.promised.epoch, coordinator: NodeId(1) };
     let address = free_address();
     let report = Report { epoch: Epoch(1), reporter: NodeId(1), vote: NodeId(1) };
-    let change = SettingChange { name: "client_rate".to_owned(), value: "1".to_owned() };
+    let change = SettingChange { name: "key_bytes_max".to_owned(), value: "991B".to_owned() };
     for request in [
         RegistryRequest::Register {
             registering: RegisterRequest { address, ..Default::default() },

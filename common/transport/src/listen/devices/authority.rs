@@ -30,6 +30,7 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Decode as _, Encode as _};
 use x509_cert::{Certificate, Version};
 
+use crate::listen::port::Issuer;
 use crate::tls::identify;
 
 /// The authorities whose client certificates a port accepts. Clients may also log in without a certificate.
@@ -41,13 +42,6 @@ pub(super) struct Authorities {
     issuers: Vec<Certificate>,
     subjects: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
-}
-
-/// The authority that has issued a client's certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Issuer {
-    Cluster,
-    DeviceAuthority,
 }
 
 impl Authorities {

@@ -21,8 +21,8 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
 use super::Secured;
-use super::authority::{Authorities, Issuer, identify_device, public_key};
-use crate::listen::port::REVOKED;
+use super::authority::{Authorities, identify_device, public_key};
+use crate::listen::port::{Issuer, REVOKED};
 use crate::sync::Mutex;
 use crate::tls::record_stream::RecordStream;
 use crate::tls::{self, Socket, Tls, is_open_to_others, provider};

@@ -103,7 +103,7 @@ impl Link {
     /// Writes to the audit log that this connection has reached a limit.
     pub(super) fn audit(&self, what: &str, shared: &mut Shared) {
         let text = format!("MQTT client {} of {}: {what}", self.session.client_id(), self.who);
-        shared.effects.push(Effect::Audit(self.who.clone(), text));
+        shared.effects.push(Effect::Audit(self.id, self.who.clone(), text));
     }
 
     /// Sends a packet. Does nothing if the socket is closed. An answer that cannot be made small enough for the device

@@ -23,8 +23,12 @@ use crate::core::{
 
 pub(super) const PREFIX: &str = "mqtt/";
 
-pub(super) const LIMITS: Limits =
-    Limits { log_bytes_max: 1 << 30, log_keep: Millis(1 << 30), user_bytes_max: 1 << 30 };
+pub(super) const LIMITS: Limits = Limits {
+    log_bytes_max: 1 << 30,
+    log_keep: Millis(1 << 30),
+    user_bytes_max: 1 << 30,
+    queued_bytes_max: 64 << 20,
+};
 
 #[derive(Default)]
 pub(super) struct Rig {
@@ -142,7 +146,7 @@ impl Rig {
                     continue;
                 }
                 Effect::Resume(_) => continue,
-                Effect::Audit(_, text) => {
+                Effect::Audit(.., text) => {
                     self.output.push(format!("{name}: {text}"));
                     continue;
                 }

@@ -12,6 +12,7 @@ use quorate_protocol::access::{
 use quorate_protocol::command::{Command, Range, Txn};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::time::Millis;
+use quorate_transport::admission::budget::Budget;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{
     Connect, Disconnect, DisconnectReasonCode, LastWill, Packet, PublishAck, PublishAck2,
@@ -95,7 +96,8 @@ impl Rig {
             sessions: args.key("sessions")?,
             subscriptions: args.key("subscriptions")?,
         };
-        let hello = Hello { who, address, version, connect, limits };
+        let subscription_memory = Budget::new(64 << 20).into();
+        let hello = Hello { who, address, version, connect, limits, subscription_memory };
         let id = ConnectionId(self.devices.len() as u64);
         self.give(&gateway, Input::Connected(id, Box::new(hello)));
         self.devices.push(Device { name, gateway, is_stalled: false });
@@ -196,6 +198,7 @@ impl Rig {
                     log_bytes_max: args.key("bytes")?.unwrap_or(LIMITS.log_bytes_max),
                     log_keep: args.key("keep")?.map_or(LIMITS.log_keep, Millis),
                     user_bytes_max: args.key("user_bytes")?.unwrap_or(LIMITS.user_bytes_max),
+                    ..LIMITS
                 };
                 self.give(&name, Input::Limits(limits));
             }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use quorate_mqtt::core::{ConnectionId, Hello, Input, UserLimits};
+use quorate_transport::admission::budget::Budget;
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 
 use super::{Event, Run, World};
@@ -75,6 +76,7 @@ impl World {
             version: device.traits.version,
             connect: device.connect(id, &mut self.rng),
             limits: UserLimits::default(),
+            subscription_memory: Budget::new(64 << 20).into(),
         };
         self.checks.history.devices[number].dialed_at = self.cluster.store.revision();
         let is_clean = hello.connect.clean_start;

@@ -2,27 +2,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-
-/// The percentage of the memory that a state may use. The remainder is for responses, batches and the operating system.
-const STATE_PERCENT_MAX: u64 = 60;
 
 /// The file that holds a container's memory limit, on a host with cgroup v1.
 const CONTAINER_LIMIT_V1: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
 
-/// Returns the number of bytes of memory that a state may use on this machine. Unlimited if the system does not report
-/// its memory.
-pub(crate) fn state_bytes_max() -> u64 {
-    static BYTES: OnceLock<u64> = OnceLock::new();
-    *BYTES.get_or_init(|| {
-        let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
-        let group = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let files = groups(&group).into_iter().map(|path| path.join("memory.max"));
-        let files = files.chain([PathBuf::from(CONTAINER_LIMIT_V1)]);
-        let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-        let bytes: u64 = machine.into_iter().chain(limits).min().unwrap_or(u64::MAX);
-        bytes / 100 * STATE_PERCENT_MAX
-    })
+/// Returns the memory of the machine, or the limit of this process's container if that is lower. Unlimited if the
+/// system reports neither.
+pub(super) fn bytes() -> u64 {
+    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
+    let group = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let files = groups(&group).into_iter().map(|path| path.join("memory.max"));
+    let files = files.chain([PathBuf::from(CONTAINER_LIMIT_V1)]);
+    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    machine.into_iter().chain(limits).min().unwrap_or(u64::MAX)
 }
 
 /// Returns the directories of this process's cgroup and of its ancestors, each of which may set a limit.

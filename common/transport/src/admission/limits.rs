@@ -1,0 +1,200 @@
+//! The limits on what clients can make a process hold, for all ports.
+//!
+//! The limits scale with the memory of the machine or its container, so that their sum fits beside a full store:
+//!
+//! | use | share of the memory |
+//! | --- | --- |
+//! | the state | 60 % |
+//! | requests and responses | 10 %, and a reserve of 1 % |
+//! | connections and handshakes, except those of devices | at most 16 % |
+//! | devices, and the messages that wait for them | at most 9 % |
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use super::memory;
+
+const MIB: usize = 1 << 20;
+
+/// With less memory than this, the limits shrink no further.
+const MEMORY_BYTES_MIN: usize = 128 * MIB;
+
+/// With more memory than this, the limits on clients grow no further.
+const MEMORY_BYTES_MAX: usize = 40_960 * MIB;
+
+/// The number of client connections that a server or a node accepts if it has enough memory.
+pub const CLIENT_CONNECTIONS_MAX: usize = 512;
+
+/// The maximum number of connections from other machines to one port. These connections are never evicted. The limit is
+/// far above what a cluster opens, and only bounds a fault.
+pub const MACHINE_CONNECTIONS_MAX: usize = 4_096;
+
+/// The most memory for the requests of one connection, and again for its responses. A connection from another machine
+/// has no other limit.
+pub const CONNECTION_BYTES_MAX: usize = 64 * MIB;
+
+/// The maximum number of calls that one user can have at a node. This is an eighth of the capacity of a node's queues.
+const USER_CALLS_MAX: usize = 8_192;
+
+/// The number of calls that a connection to a server or a node can have in flight even if its account is exhausted.
+/// This is that port's reserve for lease renewals and health checks.
+pub const CONNECTION_CALLS_MIN: usize = 16;
+
+/// The size of each account's reserve for lease renewals and health checks.
+pub const RESERVE_BYTES: usize = MIB;
+
+/// The maximum size of a *short* response, which never waits for room in its account. A request is charged at least
+/// this much, so the limit on requests also bounds the short responses.
+pub const SHORT_BYTES_MAX: usize = 1 << 10;
+
+/// The same for a response of a gateway.
+pub const GATEWAY_REQUEST_BYTES: usize = 8 << 10;
+
+/// The most that a client can send on the HTTP port before its request is read.
+pub const HTTP_WINDOW_BYTES: usize = 64 << 10;
+
+/// The charge for a refusal that its client has not read yet.
+pub const REFUSAL_BYTES: usize = 2 << 10;
+
+/// The most input that a gateway reads from one connection before it serves the others.
+pub const READ_TURN_BYTES: usize = 16 << 10;
+
+/// The most unsent output that the kernel holds for one connection. Data in flight does not count.
+pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
+/// A stream or a connection ends if its client reads nothing for this long while output is waiting.
+pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+const _: () = {
+    assert!(SHORT_BYTES_MAX <= GATEWAY_REQUEST_BYTES);
+    // Half of the reserve is for ordinary requests, and must take several with a body.
+    assert!(4 * (GATEWAY_REQUEST_BYTES + HTTP_WINDOW_BYTES) <= RESERVE_BYTES / 2);
+};
+
+/// The limits that depend on the size of the memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The most memory that the state may use.
+    pub state_bytes: u64,
+    /// The most memory for the requests and responses of all clients.
+    pub client_bytes: usize,
+    /// The most memory for the requests of one user, and again for its responses. All unauthenticated clients count as
+    /// one user.
+    pub user_bytes: usize,
+    /// The most memory for the reserves of all accounts, and again for the refusals that clients have not read.
+    pub reserve_bytes: usize,
+    /// The least that a user's call to a node is charged.
+    pub call_bytes: usize,
+    /// The maximum number of password checks for the HTTP and etcd ports that wait on behalf of one source address.
+    pub source_logins: usize,
+    /// The port of a server, a node, an observer or a ledger machine.
+    pub native: PortLimits,
+    pub http: PortLimits,
+    pub etcd: PortLimits,
+    /// The most that a client can send on one connection to the etcd port before it is read.
+    pub etcd_window_bytes: u32,
+    /// An MQTT port, if the process can open enough files.
+    pub devices: PortLimits,
+    /// The most memory for messages that wait for connected devices.
+    pub device_queue_bytes: usize,
+}
+
+/// The limits of one [`Table`](super::table::Table).
+#[derive(Clone, Copy, Debug)]
+pub struct PortLimits {
+    /// The maximum number of clients that have not logged in.
+    pub handshakes: usize,
+    /// The maximum number of clients that have logged in.
+    pub connections: usize,
+    /// The maximum number of both together.
+    pub sockets: usize,
+    /// The age up to which a handshake is protected from sources that have about as many handshakes as its own.
+    pub grace: Duration,
+}
+
+impl PortLimits {
+    #[must_use]
+    pub const fn new(handshakes: usize, connections: usize) -> Self {
+        Self { handshakes, connections, sockets: handshakes + connections, grace: Duration::ZERO }
+    }
+
+    /// Lowers the limits for a port that can use only this many file descriptors. Handshakes keep at least an eighth.
+    #[must_use]
+    pub fn within(self, sockets: usize) -> Self {
+        let connections = self.connections.min(sockets - sockets.div_ceil(8));
+        Self { connections, sockets: self.sockets.min(sockets), ..self }
+    }
+}
+
+/// Returns the limits of this process.
+#[must_use]
+pub fn limits() -> &'static Limits {
+    static LIMITS: LazyLock<Limits> = LazyLock::new(|| Limits::for_memory(memory::bytes()));
+    &LIMITS
+}
+
+impl Limits {
+    #[must_use]
+    pub fn for_memory(memory_bytes: u64) -> Self {
+        let memory = usize::try_from(memory_bytes).unwrap_or(usize::MAX);
+        let memory = memory.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX);
+        // Returns `full` if the process has at least `full_at_mib`, and proportionally less otherwise.
+        let scaled =
+            |full: usize, full_at_mib: usize| (full * (memory / MIB) / full_at_mib).min(full);
+        let user_bytes = (memory / 40).min(64 * MIB);
+        let handshakes = scaled(512, 1_024);
+        Self {
+            state_bytes: memory_bytes / 100 * 60,
+            client_bytes: memory / 10,
+            user_bytes,
+            reserve_bytes: (memory / 200).max(2 * RESERVE_BYTES),
+            call_bytes: (user_bytes / USER_CALLS_MAX).max(SHORT_BYTES_MAX),
+            source_logins: handshakes / 2,
+            native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 1_024)),
+            http: PortLimits::new(handshakes, scaled(1_024, 1_024)),
+            etcd: PortLimits::new(handshakes, scaled(2_048, 1_024)),
+            etcd_window_bytes: scaled(MIB, 2_048) as u32,
+            devices: PortLimits {
+                // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
+                grace: Duration::from_secs(5),
+                ..PortLimits::new(scaled(8_192, 4_096), scaled(32_768, 4_096))
+            },
+            device_queue_bytes: user_bytes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The typical memory use of a connection, of a handshake, and of a device, apart from their requests.
+    const SOCKET_BYTES: usize = 32 << 10;
+    const HANDSHAKE_BYTES: usize = 16 << 10;
+    const DEVICE_BYTES: usize = 6 << 10;
+
+    #[test]
+    fn the_limits_fit_together_at_every_size() {
+        for memory in [256, 300, 512, 1_024, 2_048, 3_000, 4_096, 65_536].map(|mib| mib * MIB) {
+            let limits = Limits::for_memory(memory as u64);
+            let of_port =
+                |it: PortLimits| it.connections * SOCKET_BYTES + it.handshakes * HANDSHAKE_BYTES;
+            // A machine has a server and a node.
+            let ports = [limits.native, limits.native, limits.http, limits.etcd].map(of_port);
+            let ports: usize = ports.iter().sum();
+            let devices = limits.devices.sockets * DEVICE_BYTES + limits.device_queue_bytes;
+            assert!(ports <= memory / 100 * 16 && devices <= memory / 100 * 9, "{limits:?}");
+            let clients = limits.client_bytes + 2 * limits.reserve_bytes;
+            assert!(limits.state_bytes as usize + clients + ports + devices < memory, "{limits:?}");
+
+            // One user leaves room for the others, with all of its three budgets full.
+            assert!(3 * limits.user_bytes < limits.client_bytes, "{limits:?}");
+            assert!(limits.user_bytes / limits.call_bytes <= USER_CALLS_MAX + 8, "{limits:?}");
+            // Password guesses through a proxy leave handshakes for the proxy's other clients.
+            assert!(limits.source_logins < limits.http.handshakes.min(limits.etcd.handshakes));
+            // One turn of reading a connection does not make it hold more refusals than it may.
+            let requests_per_turn = READ_TURN_BYTES / 32;
+            assert!(requests_per_turn * REFUSAL_BYTES <= limits.reserve_bytes / 2, "{limits:?}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Serves one HTTP/1 or HTTP/2 connection, for the HTTP and etcd gateways.
+//!
+//! Every request is charged here, before its task starts, and every response is charged until it is written.
+//!
+//! * `output`: charges a response, and ends a stream whose client has stopped reading.
+//! * `socket`: does the same for a whole connection, and shares the thread between connections.
+
+mod output;
+mod socket;
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Incoming};
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use hyper_util::server::conn::auto;
+use quorate_transport::admission::account::{Urgency, accounts};
+use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, REFUSAL_BYTES};
+use quorate_transport::listen::port::Visitor;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{sleep, timeout};
+
+use self::output::{Charge, Output, SLICE_BYTES, until_unread};
+use self::socket::Socket;
+use crate::logins::{Arrival, Logins};
+use crate::ticket::Credentials;
+
+/// A new connection to a port with an idle timeout must send a request within this time.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time that a closing connection has to finish a request that has just arrived.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a gateway says about a request from its head alone.
+#[derive(Debug)]
+pub struct Head {
+    pub credentials: Credentials,
+    pub urgency: Urgency,
+    /// The memory that the request uses beyond that of a typical request.
+    pub extra_bytes: usize,
+}
+
+pub type ResponseFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
+
+/// The protocol of one port.
+pub trait Protocol: Send + Sync + 'static {
+    type Body: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + Unpin + 'static;
+
+    /// A connection is closed after between one and two times this long without a request.
+    const IDLE_TIMEOUT: Option<Duration>;
+
+    fn configure(server: &mut auto::Builder<Executor>);
+
+    fn logins(&self) -> &Logins;
+
+    fn describe(request: &Request<Incoming>) -> Head;
+
+    /// Returns the response to a request for which its account has no room.
+    fn refuse(&self, request: &Request<Incoming>) -> Response<Self::Body>;
+
+    fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        arrival: Arrival,
+    ) -> ResponseFuture<Self::Body>;
+}
+
+/// Runs each HTTP/2 stream of one connection in a task of its own.
+#[derive(Clone, Debug)]
+pub struct Executor(Arc<Visitor>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, stream: F) {
+        if !self.0.slot.is_evicted() {
+            tokio::spawn(until_unread(stream));
+        }
+    }
+}
+
+/// Serves a connection until it ends.
+pub async fn serve<P: Protocol>(
+    protocol: Arc<P>,
+    socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    visitor: Arc<Visitor>,
+) {
+    let mut server = auto::Builder::new(Executor(visitor.clone()));
+    // Without `writev`, hyper would copy each response into a buffer that counts against no account.
+    server.http1().writev(true);
+    server.http2().max_send_buf_size(4 * SLICE_BYTES);
+    P::configure(&mut server);
+    let refusals = accounts().refusals.part(usize::MAX);
+    let was_used = AtomicBool::new(false);
+    let service = service_fn(|request: Request<Incoming>| {
+        was_used.store(true, Ordering::Relaxed);
+        let Head { credentials, urgency, extra_bytes } = P::describe(&request);
+        let bytes = GATEWAY_REQUEST_BYTES + head_bytes(&request) + extra_bytes;
+        let version = request.version();
+        let (charge, responding) =
+            match protocol.logins().admit(&visitor, credentials, (bytes, urgency)) {
+                Some(arrival) => (
+                    Charge::Request(arrival.ticket.clone()),
+                    protocol.clone().respond(request, arrival),
+                ),
+                None => {
+                    // The client keeps sending requests, but does not read their refusals.
+                    if refusals.held() > 0 && !refusals.has_room() {
+                        visitor.slot.evict();
+                    }
+                    let refusal: ResponseFuture<_> =
+                        Box::pin(std::future::ready(protocol.refuse(&request)));
+                    (Charge::Refusal(Arc::new(refusals.hold(REFUSAL_BYTES))), refusal)
+                }
+            };
+        async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge)) }
+    });
+    let mut serving = pin!(server.serve_connection(TokioIo::new(Socket::new(socket)), service));
+    let idle = async {
+        let Some(idle_timeout) = P::IDLE_TIMEOUT else { return std::future::pending().await };
+        sleep(FIRST_REQUEST_TIMEOUT).await;
+        while was_used.swap(!visitor.slot.is_idle(), Ordering::Relaxed) {
+            sleep(idle_timeout).await;
+        }
+    };
+    // A broken connection is normal: the client reconnects.
+    tokio::select! {
+        () = until_unread(async { drop(serving.as_mut().await) }) => return,
+        () = idle => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    let _ = timeout(CLOSE_TIMEOUT, until_unread(async { drop(serving.await) })).await;
+}
+
+fn head_bytes(request: &Request<Incoming>) -> usize {
+    // Each header also has an entry in the map.
+    let headers =
+        request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 64);
+    headers.sum::<usize>() + request.uri().path_and_query().map_or(0, |it| it.as_str().len())
+}

@@ -1,0 +1,81 @@
+//! The etcd port's side of [`web`](quorate_gateway::web): the limits of a connection, and the credentials and urgency of
+//! a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
+use hyper_util::rt::TokioTimer;
+use hyper_util::server::conn::auto;
+use quorate_gateway::web::{Executor, Head, Protocol};
+use quorate_gateway::{Arrival, Credentials, Logins};
+use quorate_transport::admission::account::Urgency;
+use quorate_transport::admission::limits::limits;
+
+use crate::methods::{self, Port};
+use crate::response::{Encoding, HttpResponse, ResponseBody, json_error_response};
+use crate::rpc::ResponseFuture;
+use crate::{errors, health};
+
+/// The maximum size of an HTTP/1 request head, and of a single read from the body.
+const HTTP1_BUFFER_BYTES: usize = 32 << 10;
+
+/// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
+const STREAMS_MAX: u32 = 10_000;
+
+/// The maximum number of calls that a client can cancel before the gateway reads them. The gateway closes a connection
+/// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
+/// the pause arrive at once.
+const CANCELLED_MAX: usize = 1_024;
+
+/// The interval between pings on HTTP/2 connections.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
+impl Protocol for Port {
+    type Body = ResponseBody;
+
+    /// Clients keep idle connections open on purpose. They are still closed when the port is full.
+    const IDLE_TIMEOUT: Option<Duration> = None;
+
+    fn configure(server: &mut auto::Builder<Executor>) {
+        server.http1().header_read_timeout(None).max_buf_size(HTTP1_BUFFER_BYTES);
+        server
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .initial_connection_window_size(limits().etcd_window_bytes)
+            .max_pending_accept_reset_streams(CANCELLED_MAX)
+            .max_concurrent_streams(STREAMS_MAX);
+    }
+
+    fn logins(&self) -> &Logins {
+        &self.gateway.machine.logins
+    }
+
+    fn describe(request: &Request<Incoming>) -> Head {
+        let headers = request.headers();
+        let token = headers.get("token").or(headers.get(AUTHORIZATION));
+        let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
+        let path = request.uri().path();
+        let is_renewal = path.ends_with("/LeaseKeepAlive") || path.ends_with("/lease/keepalive");
+        let is_urgent = is_renewal || health::is_probe(path);
+        Head {
+            credentials: token.map_or(Credentials::Certificate, Credentials::token),
+            urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },
+            extra_bytes: 0,
+        }
+    }
+
+    fn refuse(&self, request: &Request<Incoming>) -> HttpResponse {
+        match methods::is_grpc(request) {
+            true => Encoding::Protobuf.error_response(&errors::too_many_requests()),
+            false => json_error_response(&errors::too_many_requests()),
+        }
+    }
+
+    fn respond(self: Arc<Self>, request: Request<Incoming>, arrival: Arrival) -> ResponseFuture {
+        Box::pin(methods::answer(self, request, arrival))
+    }
+}

@@ -1,0 +1,28 @@
+//! The metrics of the admission control and of the relay.
+
+use quorate_metrics::Scrape;
+use quorate_transport::admission::account::accounts;
+use quorate_transport::admission::limits::limits;
+use quorate_transport::relay::forward::Relay;
+
+pub(super) fn render(scrape: &mut Scrape, relay: Option<&Relay>) {
+    let help = "Memory that the requests and responses of all clients hold.";
+    scrape.gauge("quorate_client_bytes", help, accounts().held_bytes() as u64);
+    let help = "Limit on the memory for the requests and responses of all clients.";
+    scrape.gauge("quorate_client_bytes_max", help, limits().client_bytes as u64);
+    let Some(counts) = relay.map(Relay::counts) else { return };
+    let help = "Number of connections that this machine is relaying.";
+    scrape.gauge("quorate_relay_connections", help, counts.connections);
+    let help = "Limit on the relayed connections, which depends on the open file limit.";
+    scrape.gauge("quorate_relay_connections_max", help, counts.connections_max);
+    let outcomes =
+        [("relayed", counts.relayed), ("refused", counts.refused), ("failed", counts.failed)];
+    scrape.counters(
+        "quorate_relay_clients_total",
+        "Number of clients that asked for the relay. It refuses a client when it has no room, and \
+         fails if the target is unknown or unreachable.",
+        outcomes.map(|(outcome, count)| (vec![("outcome", outcome.to_owned())], count)),
+    );
+    let help = "Bytes that the relay has copied, in both directions.";
+    scrape.counter("quorate_relay_bytes_total", help, counts.bytes);
+}

@@ -1,0 +1,342 @@
+//! The admission control of the HTTP and etcd ports. One HTTP/2 connection stands for a proxy with several users.
+
+#[path = "../../attacks/http2.rs"]
+mod http2;
+
+use std::process::Command;
+use std::time::Instant;
+
+use futures::future::{join_all, try_join_all};
+use quorate_client::LeaseId;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Command as Change;
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web;
+use quorate_harness::{
+    Daemon, Outside, SHORT_TIMEOUT, quorate, rss_anon_bytes, succeeds, until, wait_until,
+};
+use quorate_protocol::time::Millis;
+use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use self::http2::{Api, FOE, FRIEND, Http2, connect, next_piece};
+use crate::block_on;
+
+const APIS: [Api; 2] = [Api::Http, Api::Etcd];
+
+fn address(machine: &Machine, api: Api) -> &str {
+    if api == Api::Http { &machine.http } else { &machine.etcd }
+}
+
+fn tokens(machine: &Machine) -> [String; 2] {
+    ["alice", "bob"].map(|user| web::token(&machine.etcd, user, PASSWORD))
+}
+
+fn metric(machine: &Machine, name: &str) -> usize {
+    let (_, text) = web::get(&machine.http, "/metrics", "");
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{name} is missing: {text}")).parse().unwrap()
+}
+
+#[test]
+fn parallel_uploads_over_one_connection_all_succeed() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [alice, _] = tokens(&machine);
+        for api in APIS {
+            let connection = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let upload = api.write(&alice, "app/k", &[b'x'; 100_000]);
+            let uploads = try_join_all((0..32).map(|_| connection.succeed(upload.clone())));
+            timeout(SHORT_TIMEOUT, uploads).await.unwrap().unwrap();
+        }
+    });
+}
+
+#[test]
+fn wrong_passwords_hold_up_no_other_user_of_their_connection() {
+    const GUESSES: usize = 30;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [_, bob] = tokens(&machine);
+        for api in APIS {
+            let logged = || machine.log().matches("wrong password for user alice").count();
+            let before = logged();
+            let proxy = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let _guesses = try_join_all((0..GUESSES).map(|_| proxy.send(api.guess("alice")))).await;
+            proxy.succeed(api.write(&bob, "app/k", &[b'x'; 100_000])).await.unwrap();
+            assert!(logged() - before < GUESSES / 2, "{api:?}: the write waited for the guesses");
+            until("the guesses are checked", async || match logged() - before {
+                GUESSES => Ok(()),
+                count => Err(count.to_string()),
+            })
+            .await;
+        }
+    });
+}
+
+#[test]
+fn a_known_password_gives_an_attacker_only_one_free_guess() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let read = |password| {
+            web::get(&machine.http, "/v1/kv?prefix=app/", &web::basic("bob", password)).0
+        };
+        let checks = || machine.log().matches("user bob logged in with a password").count();
+        let mut proxy = web::Connection::open(&machine.http);
+        let mut read_again = || {
+            proxy.send("GET /v1/kv?prefix=app/", &web::basic("bob", PASSWORD), "");
+            proxy.response().0
+        };
+        assert_eq!(([read_again(), read_again()], checks()), ([200; 2], 1));
+        assert_eq!(read("wrong"), 401);
+        assert_eq!((read_again(), checks()), (200, 2));
+    });
+}
+
+#[test]
+fn anonymous_clients_that_never_read_hold_little_memory_and_shut_out_no_other_address() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let before = rss_anon_bytes(machine.pid());
+        let mut open = Vec::new();
+        for api in APIS {
+            for _ in 0..200 {
+                let connection = Http2::with_window(address(&machine, api), FOE, 0).await.unwrap();
+                let ask = http2::Ask::new(
+                    "GET",
+                    if api == Api::Http { "/dashboard.css" } else { "/version" },
+                );
+                let heads = join_all((0..32).map(|_| connection.start(ask.clone()))).await;
+                open.push((connection, heads));
+            }
+        }
+        assert!(metric(&machine, "quorate_client_bytes") < 2 * limits().user_bytes);
+        let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
+        assert!(grown < 96 << 20, "it grew by {} MiB", grown >> 20);
+        for api in APIS {
+            let other = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            other.succeed(api.public()).await.unwrap();
+            other.succeed(api.health()).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn idle_connections_of_one_address_do_not_evict_a_slow_client_at_another() {
+    block_on(async {
+        quorate_process::raise_open_files();
+        let machine = Machine::with_passwords().await;
+        for (address, limits) in [(&machine.http, limits().http), (&machine.etcd, limits().etcd)] {
+            let mut slow = connect(address, FRIEND).await.unwrap();
+            // A first request stops the timeout of a silent connection. Without a login, it stays a handshake.
+            let ask = b"OPTIONS /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
+            slow.write_all(ask).await.unwrap();
+            assert!(slow.read(&mut [0; 4_096]).await.unwrap() > 0);
+            let mut idle = Vec::new();
+            for _ in 0..limits.sockets + 100 {
+                idle.push(connect(address, FOE).await.unwrap());
+            }
+            assert!(matches!(idle[0].read(&mut [0]).await, Ok(0) | Err(_)));
+            slow.write_all(ask).await.unwrap();
+            assert!(slow.read(&mut [0; 4_096]).await.unwrap() > 0, "{address}");
+        }
+    });
+}
+
+#[test]
+fn a_large_write_ends_none_of_a_users_many_watches() {
+    const VALUE_BYTES: usize = 1_000_000;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [alice, _] = tokens(&machine);
+        let bob = machine.client("bob").await;
+        for api in APIS {
+            let mut watches = Vec::new();
+            let mut connections = Vec::new();
+            for _ in 0..4 {
+                let connection = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+                let begun = (0..25).map(|_| connection.start(api.watch(&alice, "app/k")));
+                watches.extend(try_join_all(begun).await.unwrap());
+                connections.push(connection);
+            }
+            bob.write("app/k", vec![b'x'; VALUE_BYTES]).await.unwrap();
+            // The watches read only once the account is full, as a slow network would make them.
+            until("the output waits", async || match metric(&machine, "quorate_client_bytes") {
+                bytes if bytes > limits().user_bytes / 2 => Ok(()),
+                bytes => Err(bytes.to_string()),
+            })
+            .await;
+            let read = async |(_, mut events)| {
+                let mut bytes = 0;
+                while bytes < VALUE_BYTES {
+                    bytes +=
+                        next_piece(&mut events).await.unwrap().expect("the watch has ended").len();
+                }
+            };
+            join_all(watches.into_iter().map(read)).await;
+        }
+    });
+}
+
+#[test]
+fn a_user_has_one_account_for_all_ports_and_can_always_renew_a_lease() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [alice, bob] = tokens(&machine);
+        let client = machine.client("alice").await;
+        let grant = Change::Grant { lease: LeaseId(7), ttl: Millis(600_000), key: None };
+        client.router().command(grant, ChangeOptions::default()).await.unwrap();
+        let open = |api| Http2::open(address(&machine, api), FRIEND);
+
+        // Uploads on the etcd port that never end use up Alice's account.
+        let etcd = open(Api::Etcd).await.unwrap();
+        let mut upload = Api::Etcd.write(&alice, "app/k", &vec![0; 1 << 20]);
+        upload.is_endless = true;
+        let count = limits().user_bytes / upload.body.len() + 1;
+        let uploads = try_join_all((0..count).map(|_| etcd.send(upload.clone()))).await.unwrap();
+        until("the account is full", async || {
+            match etcd.call(Api::Etcd.read(&alice, "app/k")).await.unwrap() {
+                (429, _) => Ok(()),
+                (_, text) => Err(text),
+            }
+        })
+        .await;
+        let ports = [open(Api::Http).await.unwrap(), etcd];
+        for (api, port) in APIS.into_iter().zip(&ports) {
+            let write = api.write(&alice, "app/k", b"v");
+            assert_eq!(port.call(write).await.unwrap().0, 429, "{api:?}");
+            port.succeed(api.renew(&alice, 7)).await.unwrap();
+            port.succeed(api.write(&bob, "app/k", b"v")).await.unwrap();
+        }
+        let leases = quorate_client::router::Leases::new(client.router());
+        assert!(leases.keep_alive(LeaseId(7), SHORT_TIMEOUT).await.unwrap().is_some());
+        drop(uploads);
+        until("ended requests no longer count", async || {
+            let write = ports[0].succeed(Api::Http.write(&alice, "app/k", b"v"));
+            write.await.map_err(|error| error.to_string())
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_stream_that_is_not_read_ends_and_the_others_of_its_connection_continue() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [alice, bob] = tokens(&machine);
+        let client = machine.client("bob").await;
+        client.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
+        let stall = async |api: Api| {
+            let proxy = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let (_, mut quiet) = proxy.start(api.watch(&bob, "app/quiet")).await.unwrap();
+            let began = Instant::now();
+            let (_, mut unread) = proxy.start(api.read(&alice, "app/large")).await.unwrap();
+            while let Some(Ok(_)) = unread.data().await {}
+            assert!(began.elapsed() >= UNREAD_TIMEOUT, "{api:?}");
+            proxy.succeed(api.write(&bob, "app/quiet", b"the end")).await.unwrap();
+            let mut events = String::new();
+            while !events.contains("the end") && !events.contains("dGhlIGVuZA") {
+                events += &String::from_utf8_lossy(&next_piece(&mut quiet).await.unwrap().unwrap());
+            }
+        };
+        // A connection whose client reads nothing at all is closed too.
+        let mut frozen = connect(&machine.http, FRIEND).await.unwrap();
+        let ask = format!("GET /v1/kv/app/large HTTP/1.1\r\nAuthorization: Bearer {alice}\r\n\r\n");
+        frozen.write_all(ask.repeat(20).as_bytes()).await.unwrap();
+        timeout(UNREAD_TIMEOUT + SHORT_TIMEOUT, join_all(APIS.map(stall))).await.unwrap();
+        until("its memory is free", async || match metric(&machine, "quorate_client_bytes") {
+            bytes if bytes < 1 << 19 => Ok(()),
+            bytes => Err(bytes.to_string()),
+        })
+        .await;
+    });
+}
+
+#[test]
+fn without_tls_a_foreign_host_name_is_refused_on_every_address() {
+    let dir = tempfile::tempdir().unwrap();
+    Outside::create().run(|| {
+        let mut serve = quorate(dir.path(), &["serve", "--insecure", "--data", "data"]);
+        serve.args([
+            "--cluster",
+            "127.0.0.1:4747",
+            "--http",
+            "0.0.0.0:4780",
+            "--etcd",
+            "0.0.0.0:2379",
+        ]);
+        let _machine = Daemon::started(
+            serve.args(["--http-host", "store.example.com"]),
+            dir.path().join("log"),
+        );
+        let status = |host: &str, args: &[&str]| {
+            let mut curl = Command::new("curl");
+            curl.args([
+                "-s",
+                "-o",
+                "/dev/null",
+                "-w",
+                "%{http_code}",
+                "-H",
+                &format!("Host: {host}"),
+            ]);
+            String::from_utf8(curl.args(args).output().unwrap().stdout).unwrap()
+        };
+        wait_until("it is ready", || status("evil.example", &["127.0.0.1:4780/readyz"]) == "200");
+        let put = ["127.0.0.1:2379/v3/kv/put", "-d", r#"{"key": "aw=="}"#];
+        for args in [&["127.0.0.1:4780/v1/kv"][..], &put] {
+            assert_eq!(status("evil.example", args), "403", "{args:?}");
+            for host in ["quorate1:4780", "quorate.prod.svc.cluster.local", "store.example.com"] {
+                assert_eq!(status(host, args), "200", "{host}: {args:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn the_audit_log_has_logins_tokens_and_denials_with_their_address_and_certificate() {
+    block_on(async {
+        let mut machines = Machine::with_tls(["first"]);
+        Machine::found(&mut machines).await;
+        let [machine] = &machines;
+        let [alice, _] = tokens(machine);
+        for api in APIS {
+            let connection = Http2::open(address(machine, api), FOE).await.unwrap();
+            assert_eq!(connection.call(api.write(&alice, "secret", b"v")).await.unwrap().0, 403);
+        }
+        machine.refuses("bob", &["read", "secret"], "permission denied");
+        let serial = machine.credentials("bob").tls.unwrap().serial().unwrap();
+        let log = machine.log();
+        let entries: Vec<_> = log.lines().filter(|line| line.contains("quorate::audit")).collect();
+        let count = |words: &[&str]| {
+            entries.iter().filter(|it| words.iter().all(|word| it.contains(word))).count()
+        };
+        assert_eq!(count(&["address=127.0.0.", "certificate="]), entries.len(), "{log}");
+        assert_eq!(count(&["user alice was issued a token", "address=127.0.0.1:"]), 1, "{log}");
+        assert_eq!(count(&["user alice logged in with a token", "address=127.0.0.2:"]), 2, "{log}");
+        assert_eq!(
+            count(&["denied", "user alice", "address=127.0.0.2:", "certificate=none"]),
+            2,
+            "{log}"
+        );
+        for what in ["user bob connected", "denied"] {
+            assert!(count(&[what, &format!("certificate={serial}")]) > 0, "{log}");
+        }
+    });
+}
+
+#[test]
+fn the_relay_has_metrics() {
+    let mut outside = Outside::create();
+    block_on(async {
+        let machine = Machine::plain().await;
+        let tunnel = outside.forward(&machine.server);
+        let mut write = machine.command(None, &["write", "k", "v", "--server", &tunnel]);
+        outside.run(|| succeeds(&mut write));
+        assert!(metric(&machine, "quorate_relay_clients_total{outcome=\"relayed\"}") > 0);
+        assert!(metric(&machine, "quorate_relay_bytes_total") > 100);
+        assert!(metric(&machine, "quorate_relay_connections_max") > 0);
+        wait_until("the client has left", || metric(&machine, "quorate_relay_connections") == 0);
+    });
+}
