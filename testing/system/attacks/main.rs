@@ -4,148 +4,193 @@
 //! cargo build --release && cargo bench -p quorate-system-tests --bench attacks [-- NAME...]
 //! ```
 //!
-//! Three machines run on loopback, with TLS and users. Bob writes a small value every 10 ms, while Alice, Carol or an
-//! unauthenticated client attacks the coordinator's machine. The table shows Bob's errors and latencies, and the
-//! largest memory growth of any machine. The last row is not an attack: root deletes a million keys.
+//! Three machines run on loopback, with TLS and users, and with Caddy in front of their HTTP and etcd ports. Bob works
+//! (see [`neighbour`]) while Alice, Carol or an unauthenticated client attacks a port of the coordinator's machine. The
+//! table shows Bob's errors and latencies, and the largest memory growth of any machine. The row `delete` is not an
+//! attack: root deletes a million keys.
+//!
+//! The name `container` instead runs one machine in a container with 256 MiB and a half-full store, and attacks all its
+//! ports at once. `QUORATE_CONTAINER` has other options for `docker run`; the other names then run in that container.
+//! `QUORATE_ATTACK_SECONDS` sets the length of each attack.
+//!
+//! The benchmark exits with 1 if one of Bob's requests fails, if he loses his lock, or if an attack succeeds.
 
 #![allow(clippy::unwrap_used, reason = "the benchmark panics at the first error")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the benchmark prints its results")]
 
-mod attackers;
+mod http2;
+mod target;
+mod neighbour;
+mod ports;
+mod store;
 
-use std::time::{Duration, Instant};
+use std::process::ExitCode;
+use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::{LocalBoxFuture, join_all, try_join_all};
 use quorate_admin::Operator;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command, Delete, Operation, Range, Txn};
 use quorate_client::{Client, LeaseId};
-use quorate_harness::attacks::machine::{Machine, PASSWORD};
-use quorate_harness::attacks::web;
-use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
-use quorate_protocol::rpc::kv::Role;
+use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout};
 
-use self::attackers::{ATTACKS, AttackTarget, LARGE_LEASE, fill};
+use self::http2::{Api, Outcome};
+use self::store::{LARGE_LEASE, fill};
+use self::target::{Cluster, Port, Target};
 
-const ATTACK_LASTS: Duration = Duration::from_secs(30);
-const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+/// The name of an attack, the ports that it applies to, and its code.
+type Attack = (&'static str, &'static [Port], Run);
+type Run = fn(Target) -> LocalBoxFuture<'static, Outcome<()>>;
 
-fn main() {
+const SMALL_CONTAINER: &str = "--memory 256m --memory-swap 256m";
+
+fn main() -> ExitCode {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let names: Vec<_> = std::env::args().skip(1).filter(|it| !it.starts_with('-')).collect();
-    runtime().block_on(run(|name| names.is_empty() || names.iter().any(|it| it == name)));
+    if runtime().block_on(run(&names)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-async fn run(is_chosen: impl Fn(&str) -> bool) {
-    let machines = start().await;
-    let root = machines[0].client("root").await;
-    let bob = machines[0].client("bob").await;
+/// Runs `step` in an endless loop, `at_once` times concurrently. Each call receives a unique number.
+async fn flood(at_once: u64, step: impl AsyncFn(u64)) -> Outcome<()> {
+    let lane = async |first: u64| {
+        for round in 0.. {
+            step(first + round * at_once).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    join_all((0..at_once).map(lane)).await;
+    Ok(())
+}
+
+/// Returns whether Bob was unharmed.
+async fn run(names: &[String]) -> bool {
+    let is_named = |name: &str| names.iter().any(|it| it == name);
+    let is_chosen = |name: &str| names.is_empty() || is_named(name);
+    let container = std::env::var("QUORATE_CONTAINER").ok();
+    let container = container.as_deref().or(is_named("container").then_some(SMALL_CONTAINER));
+    let cluster = Cluster::start(container).await;
+    let root = cluster.machines[0].client("root").await;
+    let bob = cluster.machines[0].client("bob").await;
     bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
     let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000), key: None };
     bob.router().command(grant, ChangeOptions::default()).await.unwrap();
     fill(&root, "app/many/", 100_000, LARGE_LEASE).await;
 
     println!(
-        "| attack | writes | errors | p50 ms | p99 ms | longest ms | growth MiB | new views |"
+        "| attack | port | writes | errors | lock | p50 ms | p99 ms | longest ms | growth MiB | new views |"
     );
-    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
-    for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| is_chosen(name)) {
-        let target = target(&machines, &root).await;
-        let attacker = std::thread::spawn(move || {
-            let attack = async { tokio::time::timeout(ATTACK_LASTS, attack(target)).await };
-            runtime().block_on(attack).expect_err("an attack does not end by itself");
-        });
-        measure(name, &machines, &bob, || attacker.is_finished()).await;
-        attacker.join().unwrap();
-        // The cluster must recover without intervention, and serve the attacker again too.
-        machines[0].client("alice").await.write("app/after", name).await.unwrap();
+    println!("| --- | --- | ---: | ---: | --- | ---: | ---: | ---: | ---: | ---: |");
+    let bench = Bench { cluster: &cluster, root: &root };
+    if is_named("container") {
+        return bench.all_at_once().await;
+    }
+    let mut is_unharmed = true;
+    let attacks = store::ATTACKS.into_iter().chain(ports::ATTACKS);
+    for (name, ports, attack) in attacks.filter(|(name, ..)| is_chosen(name)) {
+        for port in ports {
+            let target = cluster.target(*port, &root).await;
+            is_unharmed &= bench.measure(name, &target, vec![(attack, target.clone())]).await;
+            // The cluster must recover without intervention, and serve the attacker again too.
+            cluster.machines[0].client("alice").await.write("app/after", name).await.unwrap();
+        }
     }
     if is_chosen("delete") {
         fill(&root, "million/", 1_000_000, LeaseId::NONE).await;
-        let delete = Operation::Delete(Delete::of(Range::prefix(&"million/".into())));
-        let deleting = tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(
-                root.router().txn(Txn::of([delete])).await.unwrap().result.deleted(),
-                1_000_000
-            );
-            tokio::time::sleep(Duration::from_secs(3)).await;
-        });
-        measure("delete", &machines, &bob, || deleting.is_finished()).await;
-        deleting.await.unwrap();
+        let target = cluster.target(Port::Node, &root).await;
+        let as_root = Target { alice: cluster.machines[0].credentials("root"), ..target.clone() };
+        let delete: Run = |it| delete_million(it).boxed_local();
+        is_unharmed &= bench.measure("delete", &target, vec![(delete, as_root)]).await;
     }
+    is_unharmed
 }
 
-async fn start() -> [Machine; 3] {
-    let mut machines = Machine::with_tls(["first", "second", "third"]);
-    let cluster = machines.each_ref().map(|it| it.server.as_str()).join(",");
-    for machine in &mut machines {
-        machine.start(&cluster, &[]).await;
-    }
-    for machine in &machines {
-        machine.ready().await;
-    }
-    machines[0].add_users(&["--certificate"]);
-    machines[0].run_ok("root", &["user", "add", "carol"]);
-    machines[0].run_ok("root", &["user", "grant", "carol", "app"]);
-    machines
+async fn delete_million(target: Target) -> Outcome<()> {
+    let root = connect_as([&target.server], target.alice).await?;
+    sleep(Duration::from_secs(1)).await;
+    let delete = Operation::Delete(Delete::of(Range::prefix(&"million/".into())));
+    assert_eq!(root.router().txn(Txn::of([delete])).await?.result.deleted(), 1_000_000);
+    std::future::pending().await
 }
 
-/// Returns the coordinator's machine as the attack target.
-async fn target(machines: &[Machine], root: &Client) -> AttackTarget {
-    for machine in machines {
-        if Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role
-            == Role::Coordinator
-        {
-            return AttackTarget {
-                server: machine.server.clone(),
-                node: machine.node.clone(),
-                http: machine.http.clone(),
-                etcd: machine.etcd.clone(),
-                alice: machine.credentials("alice"),
-                carol: web::token(&machine.etcd, "carol", PASSWORD),
-            };
+struct Bench<'a> {
+    cluster: &'a Cluster,
+    root: &'a Client,
+}
+
+impl Bench<'_> {
+    /// Fills half of the store, and then runs each attack on the ports against each of its ports at once.
+    async fn all_at_once(&self) -> bool {
+        let node = &self.cluster.machines[0].node;
+        for number in 0.. {
+            let status =
+                Operator::new(self.root.router()).status_of(node, SHORT_TIMEOUT).await.unwrap();
+            if 2 * status.live_bytes >= status.state_bytes_max {
+                break;
+            }
+            self.root.write(format!("ballast/{number}"), vec![b'x'; 500_000]).await.unwrap();
         }
-    }
-    panic!("no machine coordinates");
-}
-
-/// Lets Bob write until the attack is over, and prints a table row. The latency of a late write counts from when it was
-/// due.
-async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl Fn() -> bool) {
-    let memory = || machines.iter().map(|machine| rss_anon_bytes(machine.pid()));
-    let before: Vec<_> = memory().collect();
-    let epoch = async || {
-        let status = Operator::new(bob.router()).status_of(&machines[0].node, SHORT_TIMEOUT).await;
-        status.unwrap().view.unwrap().epoch.0
-    };
-    let epoch_before = epoch().await;
-    let mut writes = tokio::task::JoinSet::new();
-    let mut growth = 0;
-    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
-    while !is_over() {
-        let due: Instant = ticks.tick().await.into_std();
-        let bob = bob.clone();
-        writes.spawn(async move { (bob.write("app/bob", "v").await.is_err(), due.elapsed()) });
-        if writes.len() % 10 == 0 {
-            let grown = memory().zip(&before).map(|(now, before)| now.saturating_sub(*before));
-            growth = grown.fold(growth, u64::max);
+        let mut attacks = Vec::new();
+        for (_, ports, attack) in ports::ATTACKS {
+            for port in ports.iter().filter(|it| !matches!(it, Port::Caddy(_))) {
+                attacks.push((attack, self.cluster.target(*port, self.root).await));
+            }
         }
+        let target = self.cluster.target(Port::Direct(Api::Http), self.root).await;
+        let is_unharmed = self.measure("all at once", &target, attacks).await;
+        eprintln!("the machine uses {} MiB afterwards", self.cluster.memory()()[0] >> 20);
+        is_unharmed
     }
-    let mut writes = writes.join_all().await;
-    writes.sort_by_key(|(_, took)| *took);
-    let errors = writes.iter().filter(|(failed, _)| *failed).count();
-    let [p50, p99, longest] =
-        [50, 99, 100].map(|percent| writes[(writes.len() - 1) * percent / 100].1.as_millis());
-    let count = writes.len();
-    let growth = growth >> 20;
-    let views = epoch().await - epoch_before;
-    println!("| {name} | {count} | {errors} | {p50} | {p99} | {longest} | {growth} | {views} |");
+
+    /// Lets Bob work during these attacks, and prints a table row. Returns whether he was unharmed.
+    async fn measure(&self, name: &str, target: &Target, attacks: Vec<(Run, Target)>) -> bool {
+        let seconds = std::env::var("QUORATE_ATTACK_SECONDS").map_or(20, |it| it.parse().unwrap());
+        let epoch = async || {
+            let status =
+                Operator::new(self.root.router()).status_of(&target.node, SHORT_TIMEOUT).await;
+            status.unwrap().view.unwrap().epoch.0
+        };
+        let epoch_before = epoch().await;
+        let memory = self.cluster.memory();
+        let before = memory();
+        let mut growth = 0;
+        let mut breach = None;
+        let attacking = async {
+            let attacker = std::thread::spawn(move || {
+                let all = try_join_all(attacks.into_iter().map(|(run, target)| run(target)));
+                runtime().block_on(async { timeout(Duration::from_secs(seconds), all).await }).ok()
+            });
+            while !attacker.is_finished() {
+                let grown =
+                    memory().into_iter().zip(&before).map(|(now, it)| now.saturating_sub(*it));
+                growth = grown.fold(growth, u64::max);
+                sleep(Duration::from_millis(100)).await;
+            }
+            breach = attacker.join().unwrap().map(|ended| format!("the attack ended: {ended:?}"));
+        };
+        let neighbour::Report { writes, errors, has_kept_lock } =
+            neighbour::work(target, attacking).await;
+        let [p50, p99, longest] =
+            [50, 99, 100].map(|percent| writes[(writes.len() - 1) * percent / 100].as_millis());
+        let lock = if has_kept_lock { "kept" } else { "LOST" };
+        let views = epoch().await - epoch_before;
+        println!(
+            "| {name} | {} | {} | {} | {lock} | {p50} | {p99} | {longest} | {} | {views} |",
+            target.port.name(),
+            writes.len(),
+            errors.len(),
+            growth >> 20
+        );
+        breach.iter().chain(errors.iter().take(3)).for_each(|why| eprintln!("{why:.300}"));
+        errors.is_empty() && has_kept_lock && breach.is_none()
+    }
 }

@@ -1,13 +1,13 @@
-//! The attacks. Each continues until it is dropped, and ignores the responses.
+//! The attacks on the store, and on the memory of a node. Each continues until it is dropped, and ignores the responses.
 
 use std::future::pending;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{LocalBoxFuture, join_all};
+use futures::future::join_all;
 use quorate_client::router::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
 use quorate_client::router::command::{Delete, Operation, Put, USER_KEYS_MAX};
-use quorate_client::router::{ChangeOptions, Credentials, Leases, ReadOptions};
+use quorate_client::router::{ChangeOptions, Leases, ReadOptions};
 use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
 use quorate_harness::attacks::web;
@@ -20,49 +20,32 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::http2::{Api, FOE, Outcome, connect};
+use crate::target::{Port, Target};
+use crate::{Attack, flood};
+
 /// Bob's lease. All keys below app/many/ are attached to it.
 pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
 
-/// The addresses of the attacked machine, and the attackers' credentials.
-pub(crate) struct AttackTarget {
-    pub(crate) server: String,
-    pub(crate) node: String,
-    pub(crate) http: String,
-    pub(crate) etcd: String,
-    pub(crate) alice: Credentials,
-    /// Carol's token for the etcd port.
-    pub(crate) carol: String,
-}
+const NODE: &[Port] = &[Port::Node];
+const ETCD: &[Port] = &[Port::Direct(Api::Etcd)];
 
-type Attack = fn(AttackTarget) -> LocalBoxFuture<'static, ()>;
-
-pub(crate) const ATTACKS: [(&str, Attack); 12] = [
-    ("none", |_| pending().boxed_local()),
-    ("wrong-logins", |it| wrong_logins(it).boxed_local()),
-    ("unauthenticated-bodies", |it| unauthenticated_bodies(it).boxed_local()),
-    ("waiting-reads", |it| waiting_reads(it).boxed_local()),
-    ("unread-responses", |it| unread_responses(it).boxed_local()),
-    ("stored-answers", |it| stored_answers(it).boxed_local()),
-    ("range-conditions", |it| range_conditions(it).boxed_local()),
-    ("large-conditions", |it| large_conditions(it).boxed_local()),
-    ("denied-revokes", |it| denied_revokes(it).boxed_local()),
-    ("leases", |it| leases(it).boxed_local()),
-    ("failing-deletes", |it| failing_deletes(it).boxed_local()),
-    ("expiring-leases", |it| expiring_leases(it).boxed_local()),
+pub(crate) const ATTACKS: [Attack; 12] = [
+    ("none", NODE, |_| pending().boxed_local()),
+    ("wrong-logins", ETCD, |it| wrong_logins(it).boxed_local()),
+    ("unauthenticated-bodies", ETCD, |it| unauthenticated_bodies(it).boxed_local()),
+    ("waiting-reads", NODE, |it| waiting_reads(it).boxed_local()),
+    ("unread-responses", ETCD, |it| unread_responses(it).boxed_local()),
+    ("stored-answers", NODE, |it| stored_answers(it).boxed_local()),
+    ("range-conditions", NODE, |it| range_conditions(it).boxed_local()),
+    ("large-conditions", NODE, |it| large_conditions(it).boxed_local()),
+    ("denied-revokes", NODE, |it| denied_revokes(it).boxed_local()),
+    ("leases", NODE, |it| leases(it).boxed_local()),
+    ("failing-deletes", NODE, |it| failing_deletes(it).boxed_local()),
+    ("expiring-leases", NODE, |it| expiring_leases(it).boxed_local()),
 ];
 
-/// Runs `step` in an endless loop, `at_once` times concurrently. Each call receives a unique number.
-async fn flood(at_once: u64, step: impl AsyncFn(u64)) {
-    let lane = async |first: u64| {
-        for round in 0.. {
-            step(first + round * at_once).await;
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    join_all((0..at_once).map(lane)).await;
-}
-
-impl AttackTarget {
+impl Target {
     async fn alice(&self) -> Client {
         quorate_harness::connect_as([&self.server], self.alice.clone()).await.unwrap()
     }
@@ -75,35 +58,29 @@ impl AttackTarget {
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut stream = TcpStream::connect(&self.etcd).await.ok()?;
+        let mut stream = connect(&self.etcd, FOE).await.ok()?;
         stream.write_all(request.as_bytes()).await.ok()?;
         Some(stream)
     }
 }
 
-async fn wrong_logins(target: AttackTarget) {
+async fn wrong_logins(target: Target) -> Outcome<()> {
     let login = json!({ "name": "carol", "password": "wrong" });
     let guess = async |_| {
         if let Some(mut stream) = target.post("auth/authenticate", "", &login).await {
             drop(stream.read_u8().await);
         }
     };
-    flood(1_500, guess).await;
+    flood(1_500, guess).await
 }
 
-/// Sends large request bodies without a login, while idle connections fill the HTTP and etcd ports.
-async fn unauthenticated_bodies(target: AttackTarget) {
-    let mut idle = Vec::new();
-    for (address, count) in [(&target.http, 300), (&target.etcd, 2_100)] {
-        for _ in 0..count {
-            idle.push(TcpStream::connect(address).await);
-        }
-    }
+/// Sends large request bodies without a login.
+async fn unauthenticated_bodies(target: Target) -> Outcome<()> {
     let put = json!({ "key": "aw==", "value": "A".repeat(3 << 20) });
-    flood(16, async |_| drop(target.post("kv/put", "", &put).await)).await;
+    flood(16, async |_| drop(target.post("kv/put", "", &put).await)).await
 }
 
-async fn waiting_reads(target: AttackTarget) {
+async fn waiting_reads(target: Target) -> Outcome<()> {
     let known = KnownCluster::with_credentials(target.alice);
     let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
     let wait = async |_| {
@@ -111,23 +88,23 @@ async fn waiting_reads(target: AttackTarget) {
         let request = || KvRequest::Read { read: read.clone(), user: None };
         join_all((0..16).map(|_| link.call(request(), SHORT_TIMEOUT))).await;
     };
-    flood(600, wait).await;
+    flood(600, wait).await
 }
 
-async fn unread_responses(target: AttackTarget) {
+async fn unread_responses(target: Target) -> Outcome<()> {
     let get = json!({ "request_range": web::key("app/large") });
     let put = json!({ "request_put": web::key("app/hers") });
     let txn = json!({ "success": [put, get, get, get, get] });
     let ask = async |_| {
-        let _unread = target.post("kv/txn", &target.carol, &txn).await;
+        let _unread = target.post("kv/txn", &target.carol_token, &txn).await;
         tokio::time::sleep(Duration::from_secs(10)).await;
     };
-    flood(800, ask).await;
+    flood(800, ask).await
 }
 
 /// Makes the store keep many responses. Each request uses a new client id, so that no response is ever confirmed and
 /// freed.
-async fn stored_answers(target: AttackTarget) {
+async fn stored_answers(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     let token = alice.router().token(SHORT_TIMEOUT).await.unwrap();
     let ask = async |number: u64| {
@@ -139,7 +116,7 @@ async fn stored_answers(target: AttackTarget) {
                 .await,
         );
     };
-    flood(128, ask).await;
+    flood(128, ask).await
 }
 
 fn conditions(range: Range, count: usize) -> Txn {
@@ -149,18 +126,18 @@ fn conditions(range: Range, count: usize) -> Txn {
 }
 
 /// Sends transactions with many range conditions, both as changes and as reads.
-async fn range_conditions(target: AttackTarget) {
+async fn range_conditions(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     let txn = conditions(Range::prefix(&"app/many/".into()), 500);
     let ask = async |number: u64| match number % 2 {
         0 => drop(alice.router().txn(txn.clone()).await),
         _ => drop(alice.router().query(txn.clone(), ReadOptions::default()).await),
     };
-    flood(128, ask).await;
+    flood(128, ask).await
 }
 
 /// Sends conditions on a value that is small when the conditions enter the log, but large when they are evaluated.
-async fn large_conditions(target: AttackTarget) {
+async fn large_conditions(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     let txn = conditions(Range::Key("app/grows".into()), 60);
     let race = async |_| {
@@ -168,19 +145,19 @@ async fn large_conditions(target: AttackTarget) {
         let put = alice.write("app/grows", vec![b'x'; 1 << 20]);
         drop(tokio::join!(put, join_all((0..255).map(|_| alice.router().txn(txn.clone())))));
     };
-    flood(1, race).await;
+    flood(1, race).await
 }
 
-async fn denied_revokes(target: AttackTarget) {
+async fn denied_revokes(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     flood(256, async |_| {
         drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await);
     })
-    .await;
+    .await
 }
 
 /// Grants as many leases as Alice may have, and lists them.
-async fn leases(target: AttackTarget) {
+async fn leases(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     let ask = async |number: u64| match number % 8 {
         0 => drop(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await),
@@ -193,7 +170,7 @@ async fn leases(target: AttackTarget) {
             drop(alice.router().command(grant, ChangeOptions::default()).await);
         }
     };
-    flood(256, ask).await;
+    flood(256, ask).await
 }
 
 pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
@@ -207,7 +184,7 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
 
 /// Sends large deletes in transactions that fail at their last operation and are rolled back. The deletes alternate
 /// between two sizes: the maximum that is allowed for a user, and 100,000 keys.
-async fn failing_deletes(target: AttackTarget) {
+async fn failing_deletes(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
     let fails = Operation::Put(Put::touch("app/missing".into()));
@@ -216,11 +193,11 @@ async fn failing_deletes(target: AttackTarget) {
         let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));
         drop(alice.router().txn(Txn::of([delete, fails.clone()])).await);
     };
-    flood(16, delete).await;
+    flood(16, delete).await
 }
 
 /// Creates fifty leases that expire together, each with as many keys as a user may attach.
-async fn expiring_leases(target: AttackTarget) {
+async fn expiring_leases(target: Target) -> Outcome<()> {
     let alice = target.alice().await;
     let leases = (1_000_000_000..1_000_000_050).map(LeaseId);
     for lease in leases.clone() {
@@ -231,5 +208,5 @@ async fn expiring_leases(target: AttackTarget) {
         fill(&alice, &format!("app/{lease}/"), USER_KEYS_MAX as u32, lease).await;
     };
     join_all(leases.map(fill_one)).await;
-    pending::<()>().await;
+    pending().await
 }

@@ -1,0 +1,192 @@
+//! The attacked cluster, and the ways to reach it.
+
+use std::process::Command;
+
+use quorate_admin::Operator;
+use quorate_client::Client;
+use quorate_client::router::Credentials;
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web;
+use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, succeeds, wait_until};
+use quorate_protocol::rpc::kv::Role;
+
+use crate::http2::Api;
+
+/// A port of the attacked machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    Server,
+    Node,
+    Mqtt,
+    Direct(Api),
+    /// Caddy speaks HTTP/2 on both sides, so that its clients share connections to the machine.
+    Caddy(Api),
+}
+
+impl Port {
+    pub(crate) const WEB: &[Self] = &[
+        Self::Direct(Api::Http),
+        Self::Caddy(Api::Http),
+        Self::Direct(Api::Etcd),
+        Self::Caddy(Api::Etcd),
+    ];
+
+    pub(crate) fn api(self) -> Option<Api> {
+        match self {
+            Self::Direct(api) | Self::Caddy(api) => Some(api),
+            Self::Server | Self::Node | Self::Mqtt => None,
+        }
+    }
+
+    pub(crate) fn name(self) -> String {
+        match self {
+            Self::Direct(api) => format!("{api:?}"),
+            Self::Caddy(api) => format!("{api:?} through Caddy"),
+            other => format!("{other:?}"),
+        }
+    }
+}
+
+/// The addresses of the attacked machine, and the credentials of its users.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) port: Port,
+    /// The address of `port`.
+    pub(crate) address: String,
+    pub(crate) server: String,
+    pub(crate) node: String,
+    pub(crate) etcd: String,
+    pub(crate) alice: Credentials,
+    pub(crate) bob: Credentials,
+    pub(crate) bob_token: String,
+    pub(crate) carol_token: String,
+}
+
+impl Target {
+    pub(crate) fn api(&self) -> Api {
+        self.port.api().expect("the attack is listed with ports that speak HTTP")
+    }
+}
+
+pub(crate) struct Cluster {
+    pub(crate) machines: Vec<Machine>,
+    mqtt: Vec<String>,
+    /// For each machine, Caddy's addresses for the HTTP and the etcd port.
+    proxies: Vec<[String; 2]>,
+    _caddy: Daemon,
+    container: Option<String>,
+}
+
+impl Cluster {
+    /// Starts three machines, or one machine in a container with these options for `docker run`.
+    pub(crate) async fn start(container: Option<&str>) -> Self {
+        let mut machines = Vec::from(Machine::with_tls(["first", "second", "third"]));
+        let container = container.map(|options| {
+            machines.truncate(1);
+            let name = format!("quorate-attacks-{}", std::process::id());
+            let launcher = docker_run(&name, options, &machines[0]);
+            machines[0].launch_with(launcher);
+            name
+        });
+        let cluster = machines.iter().map(|it| it.server.as_str()).collect::<Vec<_>>().join(",");
+        let mqtt: Vec<_> = machines.iter().map(|_| free_address()).collect();
+        for (machine, mqtt) in machines.iter_mut().zip(&mqtt) {
+            machine.start(&cluster, &["--mqtt", mqtt]).await;
+        }
+        for machine in &machines {
+            machine.ready().await;
+        }
+        let first = &machines[0];
+        first.add_users(&[]);
+        first.run_ok("root", &["user", "add", "carol"]);
+        first.run_ok("root", &["user", "grant", "carol", "app"]);
+        let proxies: Vec<_> = machines.iter().map(|_| [free_address(), free_address()]).collect();
+        Self { _caddy: start_caddy(&machines, &proxies), machines, mqtt, proxies, container }
+    }
+
+    /// Returns a port of the coordinator's machine.
+    pub(crate) async fn target(&self, port: Port, root: &Client) -> Target {
+        for (at, machine) in self.machines.iter().enumerate() {
+            let status = Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await;
+            if status.unwrap().role != Role::Coordinator {
+                continue;
+            }
+            let address = match port {
+                Port::Server => &machine.server,
+                Port::Node => &machine.node,
+                Port::Mqtt => &self.mqtt[at],
+                Port::Direct(Api::Http) => &machine.http,
+                Port::Direct(Api::Etcd) => &machine.etcd,
+                Port::Caddy(api) => &self.proxies[at][api as usize],
+            };
+            return Target {
+                port,
+                address: address.clone(),
+                server: machine.server.clone(),
+                node: machine.node.clone(),
+                etcd: machine.etcd.clone(),
+                alice: machine.credentials("alice"),
+                bob: machine.credentials("bob"),
+                bob_token: web::token(&machine.etcd, "bob", PASSWORD),
+                carol_token: web::token(&machine.etcd, "carol", PASSWORD),
+            };
+        }
+        panic!("no machine coordinates");
+    }
+
+    /// Returns a function that reads the memory use of each machine.
+    pub(crate) fn memory(&self) -> impl Fn() -> Vec<u64> + use<> {
+        let pids: Vec<u32> = match &self.container {
+            None => self.machines.iter().map(Machine::pid).collect(),
+            Some(name) => {
+                let inspect = ["inspect", "--format", "{{.State.Pid}}", name];
+                vec![succeeds(Command::new("docker").args(inspect)).trim().parse().unwrap()]
+            }
+        };
+        move || pids.iter().map(|pid| rss_anon_bytes(*pid)).collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if let Some(name) = &self.container {
+            let _ = Command::new("docker").args(["rm", "--force", name]).output();
+            let _ = Command::new("docker").args(["rmi", name]).output();
+        }
+    }
+}
+
+/// Returns the command that runs a program of this host in an empty image.
+fn docker_run(name: &str, options: &str, machine: &Machine) -> Vec<String> {
+    let import = format!("tar --create --files-from /dev/null | docker import - {name}");
+    succeeds(Command::new("sh").args(["-c", &import]));
+    let dir = machine.path("").display().to_string();
+    let mut words =
+        format!("docker run --rm --name {name} --network host {options} --workdir {dir}");
+    words += " --ulimit nofile=20000";
+    for path in ["/usr", "/lib", "/lib64", &dir, quorate_harness::program()] {
+        words += &format!(" --volume {path}:{path}");
+    }
+    words.split(' ').chain([name]).map(str::to_owned).collect()
+}
+
+fn start_caddy(machines: &[Machine], proxies: &[[String; 2]]) -> Daemon {
+    let mut text = "{\n admin off\n auto_https off\n log {\n output discard\n }\n \
+        servers {\n protocols h1 h2c\n }\n}\n"
+        .to_owned();
+    for (machine, fronts) in machines.iter().zip(proxies) {
+        for (front, back) in fronts.iter().zip([&machine.http, &machine.etcd]) {
+            let (host, port) = front.split_once(':').unwrap();
+            text += &format!(":{port} {{\n bind {host}\n reverse_proxy h2c://{back} {{\n");
+            text += " flush_interval -1\n }\n}\n";
+        }
+    }
+    let file = machines[0].path("Caddyfile");
+    std::fs::write(&file, text).unwrap();
+    let mut command = Command::new("caddy");
+    command.args(["run", "--config"]).arg(file).env("HOME", machines[0].path(""));
+    let caddy = Daemon::started(&mut command, machines[0].path("log-caddy"));
+    let listens = |address| std::net::TcpStream::connect(address).is_ok();
+    wait_until("Caddy listens", || proxies.iter().flatten().all(listens));
+    caddy
+}
