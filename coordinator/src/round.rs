@@ -313,6 +313,11 @@ fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
 }
 
 impl Core {
+    /// Tells the fair shares that the reads so far have ended.
+    pub fn worked_until(&mut self, now: Moment) {
+        self.shares.worked_until(now);
+    }
+
     /// Starts and evaluates rounds.
     pub(super) fn run_rounds(
         &mut self,

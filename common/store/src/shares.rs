@@ -3,6 +3,9 @@
 //! Each user has an account. Work is charged to the account after it is done, and the debt shrinks over time. A user in
 //! debt has to wait, but only while other users are active, so a single user can use the whole node. The accounts are
 //! not part of the state, and no command's result depends on them.
+//!
+//! Costs assume a free processor, but debt is paid off by the clock. On a starved machine, work would be paid off before
+//! it ends. Expensive work is therefore [measured](Shares::worked_until), and costs more if it took longer.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,6 +22,15 @@ use crate::{Store, cost, sessions};
 
 /// The amount of debt that is paid off per microsecond. This corresponds to about a fifth of a processor.
 const COST_PER_MICROSECOND: u64 = 1 << 10;
+
+/// The cost that a free processor works off in a microsecond.
+const WORK_PER_MICROSECOND: u64 = 5 * COST_PER_MICROSECOND;
+
+/// The cost from which work is measured. This corresponds to about half a millisecond.
+const MEASURED_COST_MIN: u64 = 500 * WORK_PER_MICROSECOND;
+
+/// The largest factor by which measuring raises a cost. A longer time is a pause of the process, and not the user's work.
+const SLOWDOWN_MAX: u64 = 64;
 
 /// A user does not have to wait if the debt will be paid off within this time.
 const CREDIT: Millis = Millis(30);
@@ -49,6 +61,9 @@ pub struct Shares {
     /// was active.
     last: Option<(User, Moment)>,
     last_other: Option<Moment>,
+    /// The cost of each user's expensive work that has not been measured, and the time at which the first began.
+    unmeasured: BTreeMap<User, u64>,
+    unmeasured_since: Option<Moment>,
 }
 
 impl Shares {
@@ -62,6 +77,25 @@ impl Shares {
 
     /// Charges work that was done for a user.
     pub fn charge(&mut self, user: &User, cost: u64, now: Moment) {
+        if cost >= MEASURED_COST_MIN {
+            self.unmeasured_since.get_or_insert(now);
+            *self.unmeasured.entry(user.clone()).or_default() += cost;
+        }
+        self.add_debt(user, cost, now);
+    }
+
+    /// Records that all work that was charged so far has ended. If it was slow, its users are charged the difference.
+    pub fn worked_until(&mut self, now: Moment) {
+        let Some(since) = self.unmeasured_since.take() else { return };
+        let charged: u64 = self.unmeasured.values().sum();
+        let measured = now.0.saturating_sub(since.0).saturating_mul(WORK_PER_MICROSECOND);
+        let slowdown = (measured / charged).clamp(1, SLOWDOWN_MAX);
+        for (user, cost) in std::mem::take(&mut self.unmeasured) {
+            self.add_debt(&user, cost.saturating_mul(slowdown - 1), now);
+        }
+    }
+
+    fn add_debt(&mut self, user: &User, cost: u64, now: Moment) {
         if self.paid_at.len() > 2 * self.accounts_kept.max(ACCOUNTS_MIN) {
             self.paid_at.retain(|_, paid_at| *paid_at > now);
             self.accounts_kept = self.paid_at.len();
@@ -228,5 +262,20 @@ mod tests {
         shares.note(&bob, at(2_600));
         assert!(shares.must_wait(&ann, at(2_900)));
         assert!(!shares.must_wait(&ann, at(3_000)), "the debt is paid");
+    }
+
+    #[test]
+    fn work_on_a_starved_processor_costs_as_much_more_as_it_takes_longer() {
+        let [ann, bob] = ["ann", "bob"].map(|name| name.parse().ok());
+        let at = |ms| Moment(0) + Millis(ms);
+        // A free processor does this work in 4 ms, and the user may continue at once.
+        for (took_ms, must_wait) in [(4, false), (40, true)] {
+            let mut shares = Shares::default();
+            shares.note(&bob, at(0));
+            shares.charge(&ann, 4_000 * WORK_PER_MICROSECOND, at(0));
+            shares.worked_until(at(took_ms));
+            assert_eq!(shares.must_wait(&ann, at(2 * took_ms)), must_wait);
+            assert!(!shares.must_wait(&ann, at(7 * took_ms)));
+        }
     }
 }

@@ -241,6 +241,14 @@ impl Driver {
         std::mem::take(&mut self.out)
     }
 
+    /// Tells the fair shares that the work so far has ended. The simulator's work takes no time, so it does not call this.
+    pub fn worked_until(&mut self, now: Moment) {
+        self.waiting.shares.worked_until(now);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.worked_until(now);
+        }
+    }
+
     /// Returns the outputs so far. Use this while more inputs are ready.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.out)

@@ -160,6 +160,11 @@ impl Driver {
         std::mem::take(&mut self.out)
     }
 
+    /// Tells the fair shares that the work so far has ended.
+    pub fn worked_until(&mut self, now: Moment) {
+        self.waiting.shares.worked_until(now);
+    }
+
     /// Resets the work budget for reads. Call this once no more inputs are ready.
     pub fn settle(&mut self) {
         self.store.begin_turn();

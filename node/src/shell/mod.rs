@@ -299,6 +299,7 @@ impl Process for Node {
                 }
             }
             let outputs = self.driver.settle(&mut self.shell.timeline);
+            self.driver.worked_until(self.shell.now());
             outputs.into_iter().for_each(|output| self.carry_out(output));
             self.heartbeats.beats.publish(self.driver.beat());
             gateways::publish_standing(&self.shell.config.own, &self.driver);

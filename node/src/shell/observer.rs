@@ -208,6 +208,7 @@ impl Process for Observer {
                     burst.drain(..).for_each(|input| self.take(input));
                 }
             }
+            self.host.driver.worked_until(self.shell.now());
             self.host.driver.settle();
             gateways::publish_standing(&self.shell.config.own, &self.host);
             if let Some(outcome) = self.shell.take_failure(self.host.driver.is_stopping()) {
