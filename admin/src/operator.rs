@@ -7,10 +7,10 @@ use futures::future::{BoxFuture, join_all, select_ok};
 use quorate_client::connection::core::explain_silence;
 use quorate_client::connection::{Links, NodeLink, failure_of};
 use quorate_client::router::Router;
-use quorate_protocol::command::{Range, Txn};
+use quorate_protocol::command::Range;
 use quorate_protocol::ids::{ClusterId, NodeId};
-use quorate_protocol::metrics::{Metrics, QuotaUsage};
-use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply, Role};
+use quorate_protocol::metrics::{Metrics, QuotaUsage, now_ms};
+use quorate_protocol::rpc::kv::{KvClient, NodeStatus, Role};
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryClient, RegistryMemberStatus, RegistryRequest, RegistryResponse,
     ServerStatus, SettingChange,
@@ -38,7 +38,7 @@ pub struct ClusterStatus {
     /// The cluster id, if any responding process belongs to a cluster.
     pub cluster: Option<ClusterId>,
     /// The address and status of a server, preferably the leader, or the reason why there is none. The status's
-    /// `listed` and `zones` are merged from all responding servers.
+    /// `listed`, `zones` and `findings` are merged from all responding servers.
     pub server: Result<(String, ServerStatus), NoServer>,
     /// The responding servers whose `--cluster` list contains no other server.
     pub alone_in_list: Vec<String>,
@@ -55,6 +55,24 @@ pub struct ClusterStatus {
     /// tunnel or a load balancer. The client may then have no route to the advertised addresses. False if no process
     /// responded.
     pub is_outside: bool,
+    /// For the address of each responding node, the least that its clock is ahead of this client's, or behind it.
+    pub clock_offsets_ms: BTreeMap<String, i64>,
+}
+
+impl Default for ClusterStatus {
+    fn default() -> Self {
+        Self {
+            cluster: None,
+            server: Err(NoServer::OnlyNodes),
+            alone_in_list: Vec::new(),
+            without_registry: Vec::new(),
+            rejected: Vec::new(),
+            nodes: Vec::new(),
+            silent: BTreeMap::new(),
+            is_outside: false,
+            clock_offsets_ms: BTreeMap::new(),
+        }
+    }
 }
 
 /// One node of a cluster.
@@ -66,6 +84,14 @@ pub struct NodeReport {
     pub address: String,
     /// The node's status, or the reason why it did not respond.
     pub status: Result<NodeStatus, String>,
+}
+
+impl NodeReport {
+    /// Returns the node's id, or its address if the id is unknown.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.node.map_or_else(|| self.address.clone(), |id| id.to_string())
+    }
 }
 
 /// The result of probing an address.
@@ -123,11 +149,13 @@ impl<'a> Operator<'a> {
         let mut silent = BTreeMap::new();
         let mut servers_of_nodes = BTreeSet::new();
         let mut other_servers = BTreeSet::new();
+        let mut clock_offsets_ms = BTreeMap::new();
         // Each later round queries the processes discovered in the previous round.
         for _ in 0..STATUS_ROUNDS {
             let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
-            let answers = join_all(asks).await;
-            for (address, answer) in asked.into_iter().zip(answers) {
+            let began_ms = now_ms();
+            let answers = join_all(asks.map(async |ask| (ask.await, now_ms()))).await;
+            for (address, (answer, ended_ms)) in asked.into_iter().zip(answers) {
                 match answer.of_cluster(&address, self.links().cluster()) {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
@@ -135,6 +163,8 @@ impl<'a> Operator<'a> {
                     }
                     Probed::Node(status, nodes) => {
                         servers_of_nodes.extend(status.iter().flat_map(|it| it.servers.0.clone()));
+                        let offset = status.iter().map(|it| clock_offset(it, began_ms, ended_ms));
+                        clock_offsets_ms.extend(offset.map(|ms| (address.clone(), ms)));
                         statuses.insert(address, status);
                         add_named(&mut named, nodes);
                     }
@@ -146,20 +176,20 @@ impl<'a> Operator<'a> {
             let more_servers = servers_of_nodes.iter().filter(|_| servers.is_empty());
             let is_new = |at: &&String| !statuses.contains_key(*at) && !silent.contains_key(*at);
             asked = named.keys().chain(more_servers).filter(is_new).cloned().collect();
-            // A load balancer may have chosen a machine that is cut off from the others.
-            if let [(_, only)] = &servers[..]
-                && only.is_leaderless()
-                && other_servers.is_empty()
-            {
-                other_servers.extend(unnamed_servers(only, &given));
+            if other_servers.is_empty() {
+                other_servers = servers_to_ask(&servers, &given);
                 asked.extend(other_servers.iter().cloned());
             }
             if asked.is_empty() {
                 break;
             }
         }
-        let is_rejection =
-            |why: &CallError| matches!(why, CallError::Rejected(ConnectError::Rejected(_)));
+        let is_rejection = |why: &CallError| {
+            matches!(
+                why,
+                CallError::Rejected(ConnectError::Rejected(_) | ConnectError::OtherVersion { .. })
+            )
+        };
         let rejected = silent.iter().filter(|(_, why)| is_rejection(why));
         let rejected = rejected.map(|(address, _)| address.clone()).collect();
         let empty = servers.iter().filter(|(_, status)| status.nodes.is_empty());
@@ -194,6 +224,7 @@ impl<'a> Operator<'a> {
             nodes: report(statuses, &named),
             silent,
             is_outside,
+            clock_offsets_ms,
         }
     }
 
@@ -266,25 +297,6 @@ impl<'a> Operator<'a> {
             Ok(Err(refused)) => Err(OperatorError::Unavailable { why: refused.to_string() }),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
-    }
-
-    /// Checks that the node at this address can serve reads: a majority confirms the commit point, and the node has
-    /// applied it.
-    pub async fn check_serving(
-        self,
-        address: &str,
-        timeout: Duration,
-    ) -> Result<(), OperatorError> {
-        let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
-        let context = within(timeout);
-        let why =
-            match self.node_at(address, timeout).await.read(context, read, self.0.acts_for()).await
-            {
-                Ok(ReadReply::Served { .. }) => return Ok(()),
-                Ok(ReadReply::Refused(why)) => why.to_string(),
-                Err(error) => explain(&unwrap_error(error)),
-            };
-        Err(OperatorError::Unavailable { why })
     }
 
     async fn node_status(self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
@@ -479,10 +491,31 @@ fn merge(
         }
     }
     best.zones.extend(servers.iter().flat_map(|(_, it)| it.zones.clone()));
+    best.findings.extend(servers.iter().flat_map(|(_, it)| it.findings.clone()));
     best.listed.extend(servers.into_iter().flat_map(|(_, it)| it.listed));
     best.listed.sort();
     best.listed.dedup();
     Some((address, best))
+}
+
+/// Returns the registry members that have not been asked, and know something that those which answered do not.
+fn servers_to_ask(answered: &[(String, ServerStatus)], given: &[String]) -> BTreeSet<String> {
+    let Some((_, first)) = answered.first() else { return BTreeSet::new() };
+    // A load balancer may have chosen a machine that is cut off from the others.
+    let is_cut_off = answered.len() == 1 && first.is_leaderless();
+    let instead = if is_cut_off { unnamed_servers(first, given) } else { Vec::new() };
+    // Only a server knows its own zone. The findings of a server with a node are in the node's status too.
+    let has_zones = answered.iter().any(|(_, it)| !it.zones.is_empty());
+    let members = first.servers.iter().map(|member| &member.address);
+    let wanted = members.filter(|at| has_zones || first.nodes.beside(at).is_empty());
+    let is_new =
+        |at: &&String| !given.contains(at) && answered.iter().all(|(_, it)| it.address != **at);
+    wanted.filter(is_new).cloned().chain(instead).collect()
+}
+
+/// Returns how far a node's clock is outside the period in which it was read.
+fn clock_offset(status: &NodeStatus, began_ms: u64, ended_ms: u64) -> i64 {
+    status.clock_ms.wrapping_sub(status.clock_ms.max(began_ms).min(ended_ms)).cast_signed()
 }
 
 /// Returns the addresses of the other registry members that `status` lists. Returns an empty list if `given` already

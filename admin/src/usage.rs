@@ -76,13 +76,10 @@ impl Usage {
         let cost = |it: &UserCost| {
             to_json(CostJson { user: it.user.as_str(), work: it.work, bytes: it.bytes })
         };
-        let mut all = health.json();
+        let mut all = health.json(shards);
         all["costliest"] = self.costliest.iter().map(cost).collect();
         all["quotas"] = self.quotas.iter().map(Quota::json).collect();
         all["quota_count"] = self.quota_count.into();
-        if let Some(shards) = shards {
-            shards.put(&mut all);
-        }
         all
     }
 }

@@ -3,21 +3,13 @@
 use std::cmp::Reverse;
 
 use quorate_protocol::command::{CursorInfo, CursorName, Pacing};
+use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::rpc::kv::DeviceCounts;
 
 use super::Health;
-use super::margin::Warning;
 
-/// The maximum number of cursors listed in one warning.
+/// The maximum number of cursors listed in one finding.
 const NAMED_MAX: usize = 3;
-
-/// The percentage of its size limit at which the message log triggers a warning.
-const LOG_PERCENT_MAX: u64 = 80;
-
-/// The remedy for a cursor that is far behind, or has lost changes.
-const LATE_CURSOR: &str = "see `quorate cursor list`. A running reader may only be idle, and reports \
-    any real loss itself. If the cursor has no reader, start the cursor's reader (for quorate.mqtt: \
-    `serve --mqtt`), or run `quorate cursor remove`";
 
 impl Health {
     /// Returns whether any cursor needs attention. If none does, the caller can skip the RPC that fetches the cursor
@@ -28,13 +20,10 @@ impl Health {
         })
     }
 
-    /// Returns warnings for cursors and devices that are about to miss data, and for cursors that already have.
-    pub fn backlog_warnings(&self) -> impl Iterator<Item = Warning> {
+    /// Reports the cursors that are about to miss changes, and those that already have.
+    pub(super) fn backlog_findings(&self) -> impl Iterator<Item = Finding> {
         let of_restore = [self.unfinished_restore(), self.restored_cursors()];
-        of_restore
-            .into_iter()
-            .chain([self.lost_cursors(), self.far_cursors(), self.full_log()])
-            .flatten()
+        of_restore.into_iter().chain([self.lost_cursors(), self.far_cursors()]).flatten()
     }
 
     /// Returns the MQTT broker's counts, with the connections summed over all responding gateways. Returns `None` if
@@ -56,60 +45,47 @@ impl Health {
         addresses.collect()
     }
 
-    fn unfinished_restore(&self) -> Option<Warning> {
-        self.newest_state()?.cursors.is_restoring.then(|| Warning {
-            what: "a restore has not finished, so spools keep their lines".to_owned(),
-            remedy: format!(
-                "if the restore was interrupted, run it again with --merge --all; to abandon it, run \
-                 `quorate cursor remove {}`",
-                CursorName::of_restore()
-            ),
-        })
+    fn unfinished_restore(&self) -> Option<Finding> {
+        let kind = kinds::RESTORE_UNFINISHED;
+        let cursor = CursorName::of_restore();
+        let remedy =
+            format!("{}; to abandon it, run `quorate cursor remove {cursor}`", kind.remedy);
+        let finding = kind.found("a restore has not finished, so spools keep their lines");
+        self.newest_state()?.cursors.is_restoring.then(|| finding.remedy(remedy))
     }
 
-    fn restored_cursors(&self) -> Option<Warning> {
+    fn restored_cursors(&self) -> Option<Finding> {
         let count = Some(self.newest_state()?.cursors.restored).filter(|count| *count > 0)?;
         let who = self.name_cursors(count, |it| it.pacing == Some(Pacing::UntilMoved));
         let verb = if count == 1 { "has" } else { "have" };
-        Some(Warning {
-            what: format!(
-                "{who} {verb} not moved since the restore; spools stop publishing when half of the \
-                 history limit is used"
-            ),
-            remedy: "start each sink with --adopt-cluster, or remove the cursor of a sink that no \
-                longer exists; see `quorate cursor list` and `quorate cursor remove`"
-                .to_owned(),
-        })
+        Some(kinds::CURSOR_RESTORED.found(format!(
+            "{who} {verb} not moved since the restore; spools stop publishing when half of the \
+             history limit is used"
+        )))
     }
 
-    fn far_cursors(&self) -> Option<Warning> {
+    fn far_cursors(&self) -> Option<Finding> {
         let state = self.newest_state()?;
         let count = Some(state.cursors.far_behind).filter(|count| *count > 0)?;
         let who = self.name_cursors(count, |it| it.is_far_behind(state.history_bytes_max));
         let verb = if count == 1 { "retains" } else { "retain" };
-        Some(Warning {
-            what: format!(
-                "{who} {verb} more than half of the history limit, and will lose changes when the \
-                 history reaches {} KiB",
-                state.history_bytes_max >> 10
-            ),
-            remedy: format!("{LATE_CURSOR}, or raise history_bytes"),
-        })
+        Some(kinds::CURSOR_FAR_BEHIND.found(format!(
+            "{who} {verb} more than half of the history limit, and will lose changes when the \
+             history reaches {} KiB",
+            state.history_bytes_max >> 10
+        )))
     }
 
-    fn lost_cursors(&self) -> Option<Warning> {
+    fn lost_cursors(&self) -> Option<Finding> {
         let count = Some(self.newest_state()?.cursors.lost).filter(|count| *count > 0)?;
         let who = self.name_cursors(count, CursorInfo::has_lost);
         let verb = if count == 1 { "has" } else { "have" };
-        Some(Warning {
-            what: format!(
-                "{who} {verb} lost changes, because the history was full or was discarded"
-            ),
-            remedy: LATE_CURSOR.to_owned(),
-        })
+        let what =
+            format!("{who} {verb} lost changes, because the history was full or was discarded");
+        Some(kinds::CURSOR_LOST.found(what))
     }
 
-    /// Describes `count` cursors for a warning, listing the names that the caller is allowed to see.
+    /// Describes `count` cursors for a finding, listing the names that the caller is allowed to see.
     fn name_cursors(&self, count: u32, is_meant: impl Fn(&CursorInfo) -> bool) -> String {
         let mut meant: Vec<_> = self.cursors.iter().filter(|it| is_meant(it)).collect();
         meant.sort_by_key(|it| Reverse(it.behind));
@@ -122,17 +98,5 @@ impl Health {
             (_, names) if meant.len() == count as usize => format!("the cursors {names}"),
             (_, names) => format!("{count} cursors ({names}, ...)"),
         }
-    }
-
-    fn full_log(&self) -> Option<Warning> {
-        let DeviceCounts { log_bytes, log_bytes_max, .. } = self.devices()?;
-        let percent = log_bytes.saturating_mul(100).checked_div(log_bytes_max)?;
-        (percent > LOG_PERCENT_MAX).then(|| Warning {
-            what: format!(
-                "queued messages for MQTT devices use {percent}% of mqtt_log_bytes; at the limit, the \
-                 users with the largest backlogs lose their oldest messages"
-            ),
-            remedy: "run `quorate device list` to see which devices have queued messages".to_owned(),
-        })
     }
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::finding::Finding;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::view::View;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::{Health, Observer};
+use super::{Health, Observer, ShardsHealth};
 use crate::json::to_json;
 
 #[derive(Serialize)]
@@ -20,11 +21,9 @@ struct HealthJson<'a> {
     may_lose: usize,
     machines: Option<u32>,
     copies: Option<u32>,
-    full: bool,
     access_control: Option<bool>,
     risk: Option<String>,
-    warnings: Vec<String>,
-    degraded: Option<String>,
+    findings: Vec<Finding>,
     cluster: Option<String>,
     server: ServerJson<'a>,
     nodes: Vec<Json>,
@@ -118,7 +117,7 @@ struct NodeJson<'a> {
 
 impl Health {
     /// Returns the complete health report as JSON.
-    pub fn json(&self) -> Json {
+    pub fn json(&self, shards: Option<&ShardsHealth>) -> Json {
         let server = match &self.found.server {
             Ok((address, server)) => ServerJson::Reachable {
                 reachable: true,
@@ -140,18 +139,16 @@ impl Health {
             Err(why) => ServerJson::Unreachable { reachable: false, why: why.to_string() },
         };
         let with_cursors = self.newest_state().filter(|state| state.cursors.all > 0);
-        to_json(HealthJson {
+        let mut all = to_json(HealthJson {
             view: self.view.as_ref().map(view_json).unwrap_or_default(),
             serves: self.outage().is_none(),
             serves_is_unknown: self.is_unknown(),
             may_lose: self.may_lose(),
             machines: self.server().map(|server| server.size),
             copies: self.server().map(|server| server.copies),
-            full: self.full().is_some(),
             access_control: self.newest_state().map(|state| state.access_is_on),
             risk: self.one_copy_risk(),
-            warnings: self.warnings(),
-            degraded: self.degraded(),
+            findings: self.findings(shards),
             cluster: self.found.cluster.map(|cluster| cluster.to_string()),
             server,
             nodes: self.nodes_json(),
@@ -172,7 +169,11 @@ impl Health {
                 log_bytes_max: it.log_bytes_max,
                 cut: it.cut,
             }),
-        })
+        });
+        if let Some(shards) = shards {
+            shards.put(&mut all);
+        }
+        all
     }
 
     /// Returns one JSON object for each entry of `found.nodes`.

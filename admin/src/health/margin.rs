@@ -1,4 +1,4 @@
-//! Computes how many failures a cluster tolerates, and what an operator should fix.
+//! Computes how many failures a cluster tolerates.
 //!
 //! The figures are conservative, because scripts wait for them before they take the next machine down. A server counts
 //! only once it votes. A node counts only once it is a member, responds and has its data.
@@ -9,13 +9,6 @@ use quorate_protocol::units::counted;
 use quorate_protocol::view::{Members, View};
 
 use super::Health;
-
-/// A problem that needs an operator's attention even though the cluster is available.
-#[derive(Clone, Debug)]
-pub struct Warning {
-    pub what: String,
-    pub remedy: String,
-}
 
 impl Health {
     /// Returns how many arbitrary machines can fail right now without an outage or data loss.
@@ -48,7 +41,7 @@ impl Health {
             ),
         };
         let Some(view) = self.serving_view() else { return size };
-        let is_unknown = self.reach_warning().is_some() && self.degraded().is_none();
+        let is_unknown = self.reach_finding().is_some() && self.degraded().is_none();
         let tolerated = match self.may_lose() {
             0 if is_unknown => "this client cannot determine the fault tolerance".to_owned(),
             // Without a registry, no election can replace a coordinator that fails.
@@ -112,7 +105,7 @@ impl Health {
 
     /// Describes what is missing if the cluster is available but cannot tolerate another failure. Returns `None` if
     /// nothing is missing, even if the cluster is too small to tolerate any failure.
-    pub fn degraded(&self) -> Option<String> {
+    pub(super) fn degraded(&self) -> Option<String> {
         let view = self.serving_view()?;
         if self.server().is_some_and(ServerStatus::is_leaderless) {
             return Some(
@@ -167,16 +160,6 @@ impl Health {
         ))
     }
 
-    /// Returns a message if the store is full and refuses writes.
-    pub fn full(&self) -> Option<String> {
-        let status = self.status_of(self.serving_view()?.coordinator).filter(|it| it.is_full())?;
-        Some(format!(
-            "the store is full, so writes are refused: it uses {} MiB, and the limit is {} MiB",
-            status.live_bytes.div_ceil(1 << 20),
-            status.state_bytes_max >> 20
-        ))
-    }
-
     /// Returns a data loss warning if the cluster has several machines but may acknowledge writes that are on only one.
     pub fn one_copy_risk(&self) -> Option<String> {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
@@ -199,72 +182,11 @@ impl Health {
         self.view.as_ref().is_some_and(|view| view.members.len() == 1)
     }
 
-    /// Returns warnings for mismatches between the registry members and the `--cluster` lists.
-    pub fn list_warnings(&self) -> impl Iterator<Item = Warning> {
-        self.alone_in_list().into_iter().chain(self.outside_registry())
-    }
-
-    /// Warns about machines that could bootstrap a second cluster because their `--cluster` lists only themselves.
-    pub fn alone_in_list(&self) -> Option<Warning> {
-        let alone = self.found.alone_in_list.join(" and ");
-        let registry_members: Vec<_> =
-            self.registry_members().iter().map(|member| member.address.as_str()).collect();
-        (registry_members.len() > 1 && !alone.is_empty()).then(|| Warning {
-            what: format!(
-                "{alone} lists no other machine in --cluster, so it would create a second cluster if \
-                 it started with an empty disk while the other machines are unreachable"
-            ),
-            remedy: format!("restart it with --cluster {}", registry_members.join(",")),
-        })
-    }
-
-    /// Warns about machines that should be registry members but are not.
-    fn outside_registry(&self) -> Option<Warning> {
-        let server = self.server().filter(|server| !server.is_leaderless())?;
-        let is_registry_member = |address: &String| {
-            self.registry_members().iter().any(|member| member.address == *address)
-        };
-        let listed = server.listed.iter().filter(|it| !is_registry_member(it)).map(String::as_str);
-        let outside_registry: Vec<_> = listed.collect();
-        if !outside_registry.is_empty() {
-            let any_running =
-                outside_registry.iter().any(|at| server.applicants.iter().any(|it| it == at));
-            let remedy = match any_running {
-                true => {
-                    "add them to the registry with `quorate machine add`, or remove them from --cluster"
-                }
-                false => {
-                    "remove them from --cluster at the next restart; if they are new machines, start \
-                     them and run `quorate machine add`"
-                }
-            };
-            return Some(Warning {
-                what: format!(
-                    "--cluster lists machines that are not registry members: {}",
-                    outside_registry.join(" ")
-                ),
-                remedy: remedy.to_owned(),
-            });
-        }
-        // More than five registry members are rarely worth their cost.
-        let tolerates = |registry_members: usize| registry_members.min(5).saturating_sub(1) / 2;
-        let registry_members = self.registry_members().len();
-        let applicants = server.applicants.join(" ");
-        (tolerates(registry_members + server.applicants.len()) > tolerates(registry_members)).then(
-            || Warning {
-                what: format!("these running machines are not registry members: {applicants}"),
-                remedy: format!(
-                    "to tolerate more failures, run `quorate machine add {applicants}`"
-                ),
-            },
-        )
-    }
-
     pub(super) fn serving_view(&self) -> Option<&View> {
         self.view.as_ref().filter(|_| !self.is_of_observers() && self.outage().is_none())
     }
 
-    fn registry_members(&self) -> &[RegistryMemberStatus] {
+    pub(super) fn registry_members(&self) -> &[RegistryMemberStatus] {
         self.server().map_or(&[], |server| &server.servers)
     }
 

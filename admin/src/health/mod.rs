@@ -4,15 +4,21 @@
 //! includes the nodes that any responding process reports, the nodes at the given addresses, and the members of the
 //! view.
 //!
+//! [`Health::findings`] is the verdict. It is a pure function of the reports.
+//!
+//! * `findings`: the list of problems, and those of single machines.
+//! * `configuration`: lists, zones, clocks, security and versions.
 //! * `reach`: decides whether an unresponsive node is down or only unreachable from this client.
 //! * `obstacle`: machines that are running but cannot take part, so that starting them is no remedy.
-//! * `margin`: how many failures the cluster tolerates, and what an operator should fix.
-//! * `backlog`: cursors and devices that lag behind.
+//! * `margin`: how many failures the cluster tolerates.
+//! * `backlog`: cursors that lag behind, and the counts of devices.
 //! * `observers`: the progress of each observer.
 //! * `shards`: the other shards, if the cluster is a shard.
 //! * `address`: the address that identifies a machine.
 //! * `json`: the JSON form of the report.
 
+mod findings;
+mod configuration;
 mod reach;
 mod obstacle;
 mod margin;
@@ -37,7 +43,6 @@ use quorate_client::router::{Cursors, Router};
 use crate::Operator;
 use crate::{ClusterStatus, NodeReport};
 
-pub use margin::Warning;
 pub use observers::{Observer, ObserverState};
 pub use obstacle::Obstacle;
 pub use reach::{CHECK_NETWORK, Reach};
@@ -72,7 +77,7 @@ impl Health {
             let mut health = Self::of(Operator::new(client).status(timeout).await);
             if !health.takes_over() || Instant::now() >= deadline {
                 if health.has_late_cursors() {
-                    // If the caller lacks permission to list cursors, the warning omits their names.
+                    // If the caller lacks permission to list cursors, the finding omits their names.
                     health.cursors = Cursors::new(client).list(timeout).await.unwrap_or_default();
                 }
                 return health;
@@ -137,9 +142,13 @@ impl Health {
     }
 
     /// Returns the reports of all nodes, except those whose machine now runs a node with another disk.
+    /// A node that answers is kept, because the registry's view of its machine may be out of date.
     pub fn current_nodes(&self) -> impl Iterator<Item = &NodeReport> + Clone {
         let is_replaced = |node| self.server().is_some_and(|server| server.nodes.is_replaced(node));
-        self.found.nodes.iter().filter(move |report| !report.node.is_some_and(is_replaced))
+        self.found
+            .nodes
+            .iter()
+            .filter(move |it| it.status.is_ok() || !it.node.is_some_and(is_replaced))
     }
 
     /// Whether any process answered.
@@ -226,18 +235,6 @@ impl Health {
     fn status_of(&self, node: NodeId) -> Option<&NodeStatus> {
         let mut reports = self.found.nodes.iter().filter(|report| report.node == Some(node));
         reports.find_map(|report| report.status.as_ref().ok())
-    }
-
-    /// Returns all warnings for the operator. There can be warnings even if the cluster is available.
-    pub fn warnings(&self) -> Vec<String> {
-        let others =
-            self.list_warnings().chain(self.backlog_warnings()).chain(self.observer_warnings());
-        let others = self
-            .reach_warning()
-            .into_iter()
-            .chain(others)
-            .map(|it| format!("{}; {}", it.what, it.remedy));
-        [self.degraded(), self.full()].into_iter().flatten().chain(others).collect()
     }
 
     /// The status of the server, if one answers.

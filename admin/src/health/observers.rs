@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport, Role};
 use quorate_protocol::time::Millis;
@@ -10,7 +11,6 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::Health;
-use super::margin::Warning;
 use crate::json::to_json;
 use crate::{ClusterStatus, NodeReport};
 
@@ -19,9 +19,6 @@ const SILENT_AFTER: Millis = Millis(5_000);
 
 /// An observer whose state is older than this counts as behind, even if it reports no problem.
 const AGE_MAX: Millis = Millis(5_000);
-
-/// The maximum number of observers listed in one warning.
-const NAMED_MAX: usize = 3;
 
 /// An observer, as described by its latest report.
 #[derive(Clone, Debug)]
@@ -144,23 +141,30 @@ impl Health {
         troubles?.into_iter().next()
     }
 
-    /// Warns of the observers that are silent or behind.
-    pub(super) fn observer_warnings(&self) -> impl Iterator<Item = Warning> {
-        // If only observers responded, these states are reported as an outage instead.
-        let states = [ObserverState::Silent, ObserverState::Behind];
-        let states = states.into_iter().filter(|_| !self.is_of_observers());
-        states.filter_map(|state| {
-            let meant: Vec<_> = self.observers.iter().filter(|it| it.state == state).collect();
-            let names: Vec<_> = meant.iter().take(NAMED_MAX).map(|it| it.name()).collect();
-            let who = match (meant.len(), names.join(", ")) {
-                (0, _) => return None,
-                (1, name) => format!("the observer {name} is"),
-                (..=NAMED_MAX, names) => format!("the observers {names} are"),
-                (count, names) => format!("{count} observers ({names}, ...) are"),
+    pub(super) fn observer_findings(&self) -> impl Iterator<Item = Finding> {
+        // If only observers responded, their states are reported as an outage instead.
+        let each = self.observers.iter().filter(|_| !self.is_of_observers()).filter_map(|it| {
+            let kind = match it.state {
+                ObserverState::Silent => kinds::OBSERVER_SILENT,
+                ObserverState::Behind => kinds::OBSERVER_BEHIND,
+                ObserverState::Following | ObserverState::CatchingUp => return None,
             };
-            let remedy =
-                "the cluster does not depend on observers; run `quorate doctor` for suggested fixes";
-            Some(Warning { what: format!("{who} {}", state.name()), remedy: remedy.to_owned() })
+            let (name, state) = (it.name(), it.state.name());
+            Some(kind.found(format!("the observer {name} is {state}: {}", it.trouble()?)))
+        });
+        each.chain(self.outdated_observers())
+    }
+
+    /// Reports each observer that could not follow the cluster after `upgrade finish`.
+    pub fn outdated_observers(&self) -> impl Iterator<Item = Finding> {
+        let version = self.newest_supported_version().unwrap_or(0);
+        let older = self.observers.iter().filter(move |it| it.report.supported_version < version);
+        older.map(move |it| {
+            kinds::OBSERVER_OUTDATED.found(format!(
+                "the observer {} does not support state machine version {version}, and cannot follow \
+                 a cluster that uses it",
+                it.name()
+            ))
         })
     }
 }

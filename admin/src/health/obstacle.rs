@@ -47,7 +47,7 @@ impl Health {
     }
 
     /// The remedy if starting machines cannot restore a majority, because too many of them have the same obstacle.
-    pub fn majority_remedy(&self) -> Option<&'static str> {
+    pub(super) fn majority_remedy(&self) -> Option<&'static str> {
         self.majority_obstacle().map(|obstacle| match obstacle {
             Obstacle::EmptyDisk => {
                 "too many servers are running without their registry files to elect a leader; bring \

@@ -5,19 +5,19 @@
 //! node, it checks whether the responding processes still hear from the node. In both cases, only responding nodes
 //! count for [`Health::may_lose`].
 
+use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::{Members, View};
 
-use super::{Health, Warning};
+use super::Health;
 
 /// With the default settings, the registry leader hears of every live node three times in this interval.
 pub(super) const HEARD_MS_MAX: u64 = 1_500;
 
 /// The remedy if this client cannot reach a machine that may be running.
-pub const CHECK_NETWORK: &str = "check the network between this client and the advertised addresses, \
-    or run this command on one of the machines";
+pub const CHECK_NETWORK: &str = kinds::MACHINE_UNREACHABLE.remedy;
 
 /// Whether a node runs, as far as this client can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,25 +88,20 @@ impl Health {
         has_no_word && self.lost_majority().is_none()
     }
 
-    /// Warns about nodes that may be running even though they do not respond to this client.
-    pub fn reach_warning(&self) -> Option<Warning> {
+    /// Reports nodes that may be running even though they do not respond to this client.
+    pub(super) fn reach_finding(&self) -> Option<Finding> {
         let unexplained = self.current_nodes().filter(|it| self.obstacle_at(&it.address).is_none());
         let nodes = unexplained.filter_map(|report| report.node);
         let names = nodes.filter(|node| self.is_out_of_reach(*node)).map(|node| node.to_string());
         let names = names.collect::<Vec<_>>().join(" and ");
         if names.is_empty() {
-            return self.may_see_a_minority().then(|| Warning {
-                what:
-                    "this client reaches the cluster through a single machine, which may itself be \
-                     partitioned from the others"
-                        .to_owned(),
-                remedy: "check the status through another machine too".to_owned(),
-            });
+            let what = "this client reaches the cluster through a single machine, which may itself be \
+                partitioned from the others";
+            let finding = kinds::MACHINE_UNREACHABLE.found(what);
+            let remedy = "check the status through another machine too";
+            return self.may_see_a_minority().then(|| finding.remedy(remedy));
         }
-        Some(Warning {
-            what: format!("this client cannot reach {names}"),
-            remedy: CHECK_NETWORK.to_owned(),
-        })
+        Some(kinds::MACHINE_UNREACHABLE.found(format!("this client cannot reach {names}")))
     }
 
     /// Returns whether this client may be seeing only a minority of the cluster: it connects through a tunnel, and the
@@ -117,14 +112,14 @@ impl Health {
 
     /// Returns a message if the cluster is available, but this client cannot reach the coordinator or cannot confirm
     /// that another machine can be stopped. A health check must fail in that case.
-    pub fn unconfirmed(&self) -> Option<String> {
+    pub(super) fn unconfirmed(&self) -> Option<String> {
         let coordinator = self.serving_view()?.coordinator;
         if self.is_out_of_reach(coordinator) {
             return Some(format!(
                 "the cluster is available, but this client cannot reach its coordinator, {coordinator}"
             ));
         }
-        let what = self.reach_warning().filter(|_| self.may_lose() == 0)?.what;
+        let what = self.reach_finding().filter(|_| self.may_lose() == 0)?.what;
         Some(format!("the cluster is available, but {what}, so do not stop another machine"))
     }
 

@@ -1,10 +1,12 @@
 //! The health of all shards: their availability, the ranges being moved, and the transaction participants that wait for
 //! a deciding shard.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_protocol::command::Range;
+use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
@@ -13,7 +15,6 @@ use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::margin::Warning;
 use super::{CHECK_NETWORK, Health};
 use crate::json::to_json;
 use crate::shards::current_status;
@@ -28,8 +29,6 @@ const NAMED_MAX: usize = 3;
 pub struct ShardsHealth {
     /// The shard that the client's addresses belong to.
     pub own: ShardId,
-    /// Whether that shard is suspended. Unlike `all`, this is known without a login and without a map.
-    is_own_suspended: bool,
     /// All shards, or the error from reading the shard map. Reading the map requires a login.
     pub all: Result<Vec<ShardHealth>, Error>,
 }
@@ -53,7 +52,7 @@ impl ShardsHealth {
     pub async fn take(client: &Router, own: &Health, timeout: Duration) -> Option<Self> {
         let state = own.newest_state()?;
         let id = state.shard?;
-        let health = |all| Some(Self { own: id, is_own_suspended: state.is_suspended, all });
+        let health = |all| Some(Self { own: id, all });
         let setup = client.connection().links().setup_time();
         let map = match client.shard_status(timeout + setup).await {
             Ok(Some(status)) if status.awaits_map() => {
@@ -79,141 +78,102 @@ impl ShardsHealth {
         self.iter().any(|it| it.id == shard && matches!(it.state(), "down" | "suspended"))
     }
 
-    /// Returns the problems that need an operator. [`Health`] covers the machines of the client's own shard.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<Warning> {
-        let mut all = Vec::new();
-        let mut warn = |what, remedy: &str| all.push(Warning { what, remedy: remedy.to_owned() });
-        if self.is_own_suspended && self.all.is_err() {
-            warn(suspended(self.own), &resume(self.own));
+    /// Returns the findings of the other shards, and of the work between shards.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        if let Err(why) = &self.all {
+            let finding =
+                kinds::SHARDS_NOT_CHECKED.found(format!("cannot check the other shards: {why}"));
+            let is_refused = matches!(why, Error::Refused(_));
+            return vec![if is_refused { finding } else { finding.remedy(CHECK_NETWORK) }];
         }
-        for shard in self.iter() {
-            let id = shard.id;
-            let keys = shard.keys_text();
-            if id != self.own {
-                let see = format!("see `quorate doctor --server {}`", shard.addresses.join(","));
-                if shard.health.is_unknown() {
-                    warn(
-                        format!("this client cannot reach {id}, so its state is unknown"),
-                        CHECK_NETWORK,
-                    );
-                } else if let Some(why) = shard.outage() {
-                    let lost = match shard.ranges.is_empty() {
-                        true => "it owns no keys".to_owned(),
-                        false => format!("its keys are unavailable: {keys}"),
-                    };
-                    let remedy = match shard.health.reached() {
-                        true => see.clone(),
-                        false => "`quorate shard list` shows why; if its disks are lost, see \
-                            docs/runbooks/shard-lost.md"
-                            .to_owned(),
-                    };
-                    warn(format!("{id} is unavailable ({why}); {lost}"), &remedy);
-                }
-                let health = &shard.health;
-                for why in
-                    [health.degraded(), health.unconfirmed(), health.full()].into_iter().flatten()
-                {
-                    warn(format!("{id}: {why}"), &see);
-                }
-            }
-            match shard.state() {
-                "suspended" => warn(suspended(id), &resume(id)),
-                "joining" => warn(
-                    format!("{id} has not joined yet, or has lost its data, so it serves no keys"),
-                    &format!(
-                        "check that the machines of {id} and of the other shards can reach each other"
-                    ),
-                ),
-                _ => {}
-            }
-            for Warning { what, remedy } in self.stalls_of(shard) {
-                warn(what, &remedy);
+        let others = self.iter().filter(|shard| shard.id != self.own);
+        let of_machines = others.flat_map(ShardHealth::findings);
+        of_machines
+            .chain(self.iter().flat_map(|it| self.stalls_of(it)))
+            .chain(self.revocations())
+            .collect()
+    }
+
+    /// Reports the certificates that only some of the available shards have revoked.
+    fn revocations(&self) -> Vec<Finding> {
+        let available = self.iter().filter(|shard| shard.is_available());
+        let lists: Vec<_> =
+            available.filter_map(|it| Some((it.id, &it.health.newest_state()?.revoked))).collect();
+        let revoked: BTreeSet<_> = lists.iter().flat_map(|(_, serials)| *serials).collect();
+        let mut all = Vec::new();
+        for (id, serials) in lists {
+            for serial in revoked.iter().filter(|serial| !serials.contains(serial)) {
+                let what =
+                    format!("{id} accepts certificate {serial}, which another shard has revoked");
+                let remedy = format!("run `quorate certs revoke {serial}`");
+                all.push(kinds::SHARD_REVOCATION_MISSING.found(what).remedy(remedy));
             }
         }
         all
     }
 
     /// Returns what holds up a shard's transactions, moves and writers.
-    fn stalls_of(&self, shard: &ShardHealth) -> Vec<Warning> {
+    fn stalls_of(&self, shard: &ShardHealth) -> Vec<Finding> {
         let mut all = Vec::new();
-        let mut warn = |what, remedy| all.push(Warning { what, remedy });
         let id = shard.id;
+        if shard.state() == "joining" {
+            let what =
+                format!("{id} has not joined yet, or has lost its data, so it serves no keys");
+            all.push(kinds::SHARD_JOINING.found(what));
+        }
         let Some(status) = &shard.status else { return all };
         for other in status.stalls.unreachable.iter().filter(|other| !self.is_down(**other)) {
             let of_first = match [id, *other].contains(&ShardId::FIRST) {
                 true => ", and changes to users and revocations do not take effect everywhere",
                 false => "",
             };
-            warn(
-                format!("{id} cannot reach {other}, so transactions and moves between them fail{of_first}"),
-                "check the network between their machines, and the addresses in `quorate shard list`"
-                    .to_owned(),
-            );
+            all.push(kinds::SHARDS_CUT_OFF.found(format!(
+                "{id} cannot reach {other}, so transactions and moves between them fail{of_first}"
+            )));
         }
-        for (deciding_shard, count) in
-            status.prepared.iter().filter(|(deciding_shard, _)| self.is_down(*deciding_shard))
-        {
+        for (deciding, count) in status.prepared.iter().filter(|(it, _)| self.is_down(*it)) {
             let count = counted(count, "transaction");
-            warn(
-                format!(
-                    "{id} keeps keys locked for {count} waiting for {deciding_shard}, which is unavailable"
-                ),
-                format!(
-                    "start {deciding_shard}: it is the deciding shard, so only it knows whether the \
-                     transactions committed"
-                ),
+            let what = format!(
+                "{id} keeps keys locked for {count} waiting for {deciding}, which is unavailable"
             );
+            let remedy = format!(
+                "start {deciding}: it is the deciding shard, so only it knows whether the transactions \
+                 committed"
+            );
+            all.push(kinds::SHARD_KEYS_LOCKED.found(what).remedy(remedy));
         }
         for locks in status.stalls.overdue.iter().filter(|it| !self.is_down(it.deciding_shard)) {
             let count = counted(locks.transactions, "transaction");
             let of_user = locks.user.iter().fold(String::new(), |_, user| format!(" of {user}"));
-            let (deciding_shard, seconds) = (locks.deciding_shard, locks.age.0 / 1_000);
-            warn(
-                format!(
-                    "{id} has kept keys locked for {seconds} s, for {count}{of_user} waiting for {deciding_shard}"
-                ),
-                format!("check that the machines of {id} can reach those of {deciding_shard}"),
+            let (deciding, seconds) = (locks.deciding_shard, locks.age.0 / 1_000);
+            let what = format!(
+                "{id} has kept keys locked for {seconds} s, for {count}{of_user} waiting for {deciding}"
             );
+            let remedy = format!("check that the machines of {id} can reach those of {deciding}");
+            all.push(kinds::SHARD_KEYS_LOCKED.found(what).remedy(remedy));
         }
         for user in &status.stalls.blocking_users {
-            warn(
-                format!(
-                    "the cross-shard transactions of user {user} have held up the writes of other \
-                     users in {id}, and are being slowed down"
-                ),
-                "check the clients of that user, or revoke the user's permissions".to_owned(),
-            );
+            all.push(kinds::SHARD_USER_BLOCKS.found(format!(
+                "the cross-shard transactions of user {user} have held up the writes of other users in \
+                 {id}, and are being slowed down"
+            )));
         }
         if let Some((range, to)) = shard.moving().filter(|(_, to)| self.is_down(*to)) {
-            warn(
-                format!("the move of {range} from {id} is waiting for {to}, which is unavailable"),
-                format!("start {to}: the keys that are being moved are unavailable until then"),
-            );
+            let what =
+                format!("the move of {range} from {id} is waiting for {to}, which is unavailable");
+            all.push(kinds::SHARD_MOVE_WAITS.found(what));
         }
         all
     }
 
-    /// Adds the fields `shard` and `shards` to [`Health::json`], and the warnings.
-    pub fn put(&self, all: &mut Json) {
+    /// Adds the fields `shard` and `shards` to [`Health::json`].
+    pub(super) fn put(&self, all: &mut Json) {
         all["shard"] = self.own.0.into();
         all["shards"] = match &self.all {
             Ok(shards) => shards.iter().map(ShardHealth::json).map(to_json).collect(),
             Err(_) => Json::Null,
         };
-        if let Some(warnings) = all["warnings"].as_array_mut() {
-            let own = self.warnings().into_iter();
-            warnings.extend(own.map(|it| Json::from(format!("{}; {}", it.what, it.remedy))));
-        }
     }
-}
-
-fn suspended(shard: ShardId) -> String {
-    format!("{shard} has lost data and is suspended, so its keys are unavailable")
-}
-
-fn resume(shard: ShardId) -> String {
-    format!("run `quorate shard resume {}`, as described in docs/runbooks/shard-lost.md", shard.0)
 }
 
 #[derive(Serialize)]
@@ -278,6 +238,26 @@ impl ShardHealth {
             _ => mapped.map(|(range, _)| range).collect(),
         };
         Ok(Self { id, addresses: map.shards[&id].addresses.clone(), health, status, ranges })
+    }
+
+    /// Returns the shard's findings as the client of another shard sees them. That client's own shard is available.
+    fn findings(&self) -> Vec<Finding> {
+        let id = self.id;
+        let Some(why) = self.outage() else {
+            return self.health.findings(None).into_iter().map(|it| it.at(id)).collect();
+        };
+        if self.health.is_unknown() {
+            let what = format!("this client cannot reach {id}, so its state is unknown");
+            return vec![kinds::SHARD_UNAVAILABLE.found(what).remedy(CHECK_NETWORK)];
+        }
+        let lost = match self.ranges.is_empty() {
+            true => "it owns no keys".to_owned(),
+            false => format!("its keys are unavailable: {}", self.keys_text()),
+        };
+        let finding =
+            kinds::SHARD_UNAVAILABLE.found(format!("{id} is unavailable ({why}); {lost}"));
+        let see = format!("see `quorate doctor --server {}`", self.addresses.join(","));
+        vec![if self.health.reached() { finding.remedy(see) } else { finding }]
     }
 
     /// Returns why the shard is unavailable, or `None` if it is available.

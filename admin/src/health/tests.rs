@@ -46,12 +46,9 @@ fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) 
     let found = ClusterStatus {
         cluster,
         server,
-        alone_in_list: Vec::new(),
-        without_registry: Vec::new(),
-        rejected: Vec::new(),
         nodes,
         silent: Default::default(),
-        is_outside: false,
+        ..ClusterStatus::default()
     };
     Health {
         found,
@@ -67,7 +64,7 @@ fn neither_a_proposal_nor_a_deposed_coordinator_is_shown_as_the_view() {
     let roles = [(1, Role::Coordinator, 9), (2, Role::TakingOver, 7), (9, Role::Coordinator, 9)];
     let nodes = roles.map(|(id, role, index)| node(id, role, None, index)).to_vec();
     let health = health(Some(view(3, 1)), Some(view(4, 2)), nodes);
-    let json = health.json();
+    let json = health.json(None);
     assert_eq!((&json["epoch"], &json["coordinator"]), (&json!(3), &json!(1)));
     assert_eq!(json["server"]["proposed"]["epoch"], json!(4));
     assert_eq!(json["nodes"][1]["role"], json!("taking over"));
@@ -103,17 +100,9 @@ fn every_member_is_listed_and_a_returning_one_is_joining() {
         Err(NoServer::Unreachable(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
     let cluster = None;
     let silent = Default::default();
-    let health = Health::of(ClusterStatus {
-        cluster,
-        server,
-        alone_in_list: Vec::new(),
-        without_registry: Vec::new(),
-        rejected: Vec::new(),
-        nodes,
-        silent,
-        is_outside: false,
-    });
-    let json = health.json();
+    let health =
+        Health::of(ClusterStatus { cluster, server, nodes, silent, ..ClusterStatus::default() });
+    let json = health.json(None);
     let shown: Vec<_> =
         json["nodes"].as_array().unwrap().iter().map(|n| (&n["id"], &n["role"])).collect();
     let wanted =
@@ -440,7 +429,7 @@ fn each_observer_is_shown_once_by_its_newest_report_and_is_no_machine() {
         reporting(report(5, 0).observer, Role::Observer, vec![report(5, 0)]),
     ];
     let health = Health::of(health(Some(view(3, 1)), None, nodes).found);
-    let json = health.json();
+    let json = health.json(None);
     let all = |field: &str| -> Json {
         json["observers"].as_array().unwrap().iter().map(|it| it[field].clone()).collect()
     };
@@ -449,7 +438,7 @@ fn each_observer_is_shown_once_by_its_newest_report_and_is_no_machine() {
     assert_eq!(all("age_ms"), json!([30, null, 30, null, 30]));
     assert_eq!(all("lag"), json!([10, 10, 10, 10, 10]));
     assert_eq!((health.found.nodes.len(), health.outage(), health.degraded()), (3, None, None));
-    let warnings = health.warnings();
+    let warnings: Vec<_> = health.findings(None).into_iter().map(|it| it.what).collect();
     assert!(warnings[0].starts_with("the observer o-00000002 at site-2 is silent"), "{warnings:?}");
     assert!(warnings[1].starts_with("the observer o-00000003 at site-3 is behind"), "{warnings:?}");
 }
@@ -463,7 +452,7 @@ fn an_observer_alone_says_whether_it_follows() {
         Health::of(ClusterStatus { server, ..health(None, None, nodes).found })
     };
     let following = alone(None);
-    assert_eq!((following.outage(), following.warnings().len()), (None, 0));
+    assert_eq!((following.outage(), following.findings(None).len()), (None, 0));
     assert_eq!((following.found.nodes.len(), following.observers[0].lag), (1, None));
     assert_eq!(alone(Some("nobody listens")).outage().as_deref(), Some("nobody listens"));
 }

@@ -8,12 +8,8 @@ use quorate_admin::health::{Health, Obstacle, Reach};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::RegistryMemberStatus;
-use quorate_protocol::units::counted;
 
 use quorate_cli_common::output::table;
-
-/// Warn about certificates that expire within this many days.
-const WARN_DAYS: u64 = 30;
 
 /// The state shown for a machine that does not respond. It is not used if this client's network may be at fault.
 const DOWN: &str = "down";
@@ -157,22 +153,8 @@ fn registry_notes(health: &Health, report: &NodeReport) -> Vec<String> {
     notes
 }
 
-/// Describes when the node's certificate expires, if that is soon. The result, such as "has expired", is meant to
-/// follow the words "the certificate".
-pub(super) fn certificate_expiry(status: &NodeStatus) -> Option<String> {
-    let days = status.certificate_days().filter(|days| *days < WARN_DAYS)?;
-    Some(match days {
-        0 if status.certificate_valid_s == Some(0) => "has expired".to_owned(),
-        0 => "expires in less than a day".to_owned(),
-        _ => format!("expires in {}", counted(days, "day")),
-    })
-}
-
 fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(expiry) = certificate_expiry(status) {
-        notes.push(format!("certificate {expiry}; run `quorate certs renew`"));
-    }
     if status.lost_data {
         notes.push("lost acknowledged data".to_owned());
     }
@@ -226,12 +208,9 @@ mod tests {
         let health = Health::of(ClusterStatus {
             cluster: None,
             server: Ok(("a:4747".to_owned(), server)),
-            alone_in_list: Vec::new(),
-            without_registry: Vec::new(),
-            rejected: Vec::new(),
             nodes,
             silent: silent.iter().map(|at| ((*at).to_owned(), String::new())).collect(),
-            is_outside: false,
+            ..ClusterStatus::default()
         });
         let squeeze = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         text(&rows(&health)).lines().skip(1).map(squeeze).collect()
@@ -264,19 +243,5 @@ mod tests {
         let nodes = vec![node(1, "a", None), node(2, "b", Some(Role::Member))];
         let wanted = ["n1 a:4748 down - -", "n2 b:4748 up member 1.2.3", "- s:4747 up server -"];
         assert_eq!(lines(&["s"], nodes, &[]), wanted);
-    }
-
-    #[test]
-    fn a_certificate_never_expires_in_0_days() {
-        let day = 24 * 3_600;
-        for (seconds, wanted) in [
-            (0, Some("has expired")),
-            (day - 1, Some("expires in less than a day")),
-            (day, Some("expires in 1 day")),
-            (WARN_DAYS * day, None),
-        ] {
-            let status = NodeStatus { certificate_valid_s: Some(seconds), ..NodeStatus::default() };
-            assert_eq!(certificate_expiry(&status).as_deref(), wanted);
-        }
     }
 }

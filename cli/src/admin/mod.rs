@@ -5,7 +5,8 @@ mod machine_table;
 mod observers;
 mod shard_table;
 pub(crate) mod doctor;
-mod zones;
+#[cfg(test)]
+mod agreement;
 pub(crate) mod settings;
 pub(crate) mod machine;
 pub(crate) mod upgrade;

@@ -1,6 +1,6 @@
-//! The observer output of `quorate status`, `doctor` and `upgrade finish`.
+//! The observer output of `quorate status`.
 
-use quorate_admin::health::{Health, Observer, ObserverState};
+use quorate_admin::health::Health;
 use quorate_protocol::view::View;
 
 use quorate_cli_common::data::time::span;
@@ -45,35 +45,3 @@ pub(super) fn summary(health: &Health) -> Vec<String> {
     };
     vec![format!("status  {verdict}"), format!("cluster {view}")]
 }
-
-/// Returns the remedy for an observer that is not following the cluster.
-pub(super) fn remedy(observer: &Observer) -> &'static str {
-    match observer.state {
-        ObserverState::Silent => {
-            "start the observer, or check its network; if it was shut down permanently, the cluster \
-             forgets it within ten minutes"
-        }
-        ObserverState::CatchingUp => {
-            "wait for the observer to catch up; if this persists, check its log"
-        }
-        ObserverState::Following | ObserverState::Behind => {
-            "check the observer's log and its connection to the ports of the nodes; an observer that has data \
-             continues to serve weak reads"
-        }
-    }
-}
-
-/// Returns a warning for each observer whose release does not support the state machine version `version`.
-pub(super) fn outdated(health: &Health, version: u32) -> impl Iterator<Item = String> {
-    let older = health.observers.iter().filter(move |it| it.report.supported_version < version);
-    older.map(move |it| {
-        format!(
-            "the observer {} does not support state machine version {version}, and cannot follow a \
-             cluster that uses it",
-            it.name()
-        )
-    })
-}
-
-/// The remedy for an [`outdated`] observer.
-pub(super) const UPGRADE: &str = "install the new release on the observer; its data is kept";

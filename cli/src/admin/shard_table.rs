@@ -4,23 +4,18 @@ use quorate_admin::health::{ShardHealth, ShardsHealth};
 
 use quorate_cli_common::output::table;
 
-/// Returns the summary lines about shards. They point out that the rest of the status describes only one shard.
-pub(super) fn summary(shards: &ShardsHealth) -> Vec<String> {
+/// Returns the summary line about shards. It points out that the table of machines describes only one shard.
+pub(super) fn summary(shards: &ShardsHealth) -> String {
     let own = shards.own;
     let serving = shards.iter().filter(|it| it.is_available()).count();
-    let first = match &shards.all {
+    match &shards.all {
         Ok(all) => {
             format!("shards  {serving} of {} available; the machines below are {own}", all.len())
         }
         Err(why) => {
             format!("shards  the machines below are {own}; cannot check the other shards: {why}")
         }
-    };
-    let warnings = shards.warnings().into_iter();
-    [first]
-        .into_iter()
-        .chain(warnings.map(|it| format!("warning {}; {}", it.what, it.remedy)))
-        .collect()
+    }
 }
 
 /// One line for each shard, after an empty line.

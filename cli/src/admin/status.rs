@@ -1,14 +1,15 @@
 //! `quorate status`: the state of the cluster, as reported by all processes that answer.
 //!
-//! The command prints a summary and one line for each machine, and `-v` adds protocol details. The exit code indicates
-//! whether the cluster is available.
+//! The command prints a summary and one line for each machine, and `-v` adds protocol details. The exit code follows
+//! from the most severe finding.
 
 use std::time::Duration;
 
-use quorate_admin::health::{CHECK_NETWORK, Health, ShardsHealth};
+use quorate_admin::health::{Health, ShardsHealth};
 use quorate_admin::{NoServer, Usage};
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
+use quorate_protocol::finding::{Finding, Severity};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::UserCost;
 use quorate_protocol::rpc::kv::DeviceCounts;
@@ -17,7 +18,7 @@ use quorate_protocol::view::View;
 use serde_json::Value as Json;
 
 use super::machine_table::{self, Row};
-use super::{observers, shard_table, upgrade};
+use super::{observers, shard_table};
 use crate::args::Status;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
@@ -26,10 +27,6 @@ use quorate_cli_common::output::{print_data, print_message, size, table};
 
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The remedy for an outage while machines are down.
-const RESTART: &str =
-    "start the machines that are down; if they are permanently lost, run `quorate doctor`";
 
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     let target = ClusterTarget::with_login(&args.connect)?;
@@ -81,63 +78,63 @@ pub(crate) fn print(
 ) -> Result<(), Failure> {
     print_data(match format {
         Format::Json => format!("{}\n", usage.status_json(health, shards)),
-        // Print nothing if no process responded, because the error message already says so.
-        Format::Text if !health.reached() => String::new(),
-        Format::Text if health.is_of_observers() => {
-            observer_summary(health) + &observers::text(health)
-        }
-        Format::Text => {
-            let machines = machine_table::rows(health);
-            let summary = summary(health, &machines);
-            let table = machine_table::text(&machines);
-            let of_shards = shards.into_iter().flat_map(shard_table::summary);
-            let summary: String =
-                [summary].into_iter().chain(of_shards.map(|it| it + "\n")).collect();
-            let shards = shards.map(shard_table::text).unwrap_or_default();
-            let quotas = super::quotas::summary(usage);
-            let gap = if quotas.is_empty() { "" } else { "\n" };
-            format!("{summary}\n{table}{}{shards}{gap}{quotas}", observers::text(health))
-        }
+        Format::Text => text(health, shards, usage),
     })
 }
 
-/// Fails if the cluster is unavailable or degraded, so that the exit code works as a health check. A problem in another
-/// shard counts as degraded. The cluster also counts as degraded if this client cannot reach the coordinator, or cannot
-/// confirm that another machine can be stopped.
-pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
-    check_serves(health)?;
-    let of_shards = || Some(shards?.warnings().into_iter().next()?.what);
-    match health
-        .degraded()
-        .or_else(|| health.full())
-        .or_else(|| health.unconfirmed())
-        .or_else(|| health.alone_in_list().map(|warning| warning.what))
-        .or_else(of_shards)
-    {
-        Some(why) => Err(Failure::new(Code::Degraded, why)),
-        None => Ok(()),
+pub(super) fn text(health: &Health, shards: Option<&ShardsHealth>, usage: &Usage) -> String {
+    // Print nothing if no process responded, because the error message already says so.
+    if !health.reached() {
+        return String::new();
+    }
+    let machines = machine_table::rows(health);
+    let mut lines = match health.is_of_observers() {
+        true => observer_summary(health),
+        false => summary(health, &machines),
+    };
+    lines.extend(shards.map(shard_table::summary));
+    lines.extend(health.findings(shards).iter().filter_map(finding_line));
+    let summary = lines.join("\n") + "\n";
+    if health.is_of_observers() {
+        return summary + &observers::text(health);
+    }
+    let table = machine_table::text(&machines);
+    let shards = shards.map(shard_table::text).unwrap_or_default();
+    let quotas = super::quotas::summary(usage);
+    let gap = if quotas.is_empty() { "" } else { "\n" };
+    format!("{summary}\n{table}{}{shards}{gap}{quotas}", observers::text(health))
+}
+
+fn finding_line(finding: &Finding) -> Option<String> {
+    match finding.severity {
+        Severity::Advice => None,
+        // The first line of the summary has the problem.
+        Severity::Unavailable => Some(format!("to do   {} [{}]", finding.remedy, finding.code)),
+        _ => Some(format!("warning {finding}")),
     }
 }
 
-fn check_serves(health: &Health) -> Result<(), Failure> {
+/// Fails if the cluster is unavailable or degraded, so that the exit code works as a health check.
+pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
     if !health.reached()
         && let Err(why) = &health.found.server
     {
         return Err(why.clone().into());
     }
-    let Some(why) = health.outage() else { return Ok(()) };
-    if health.is_unknown() {
-        return Err(Failure::unavailable(why).hint(CHECK_NETWORK));
+    match health.findings(shards).into_iter().next() {
+        Some(Finding { severity: Severity::Unavailable, what, .. }) => {
+            let hint = "run `quorate doctor` for a diagnosis and suggested fixes";
+            Err(Failure::unavailable(what).hint(hint))
+        }
+        Some(worst) if worst.severity >= Severity::Degraded => {
+            Err(Failure::new(Code::Degraded, worst.what))
+        }
+        _ => Ok(()),
     }
-    let failure = Failure::unavailable(match health.is_of_observers() {
-        true => format!("the observer is not following its cluster: {why}"),
-        false => format!("the cluster is unavailable: {why}"),
-    });
-    Err(failure.hint("run `quorate doctor` for a diagnosis and suggested fixes"))
 }
 
-/// Formats the summary: whether the cluster is available, and what needs attention.
-fn summary(health: &Health, machines: &[Row]) -> String {
+/// Formats the first lines: whether the cluster is available, and what it consists of.
+fn summary(health: &Health, machines: &[Row]) -> Vec<String> {
     let down = machines.iter().filter(|machine| machine.is_down()).count();
     let verdict = match (health.outage(), down) {
         (Some(why), _) if health.is_unknown() => format!("unknown: {why}"),
@@ -151,33 +148,23 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         lines.push(format!("mqtt    {}", health.mqtt_addresses().join(", ")));
         lines.push(format!("devices {}", describe_devices(devices)));
     }
-    if health.outage().is_some() && !health.is_unknown() {
-        let remedy = health.majority_remedy().or((down > 0).then_some(RESTART));
-        lines.extend(remedy.map(|remedy| format!("to do   {remedy}")));
-    }
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
-    lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
-    match &health.found.server {
-        Ok((_, server)) => {
-            lines.extend(server.waiting_for.as_ref().map(|what| format!("waiting for {what}")));
-        }
-        Err(why) => lines.push(no_server(why)),
-    }
+    // During an outage, and without a leader, a finding says what the cluster is waiting for.
+    let leader = health.server().filter(|it| !it.is_leaderless() && health.outage().is_none());
     lines.extend(
-        upgrade::unfinished(health)
-            .filter(|_| health.outage().is_none())
-            .map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
+        leader.and_then(|it| it.waiting_for.as_ref()).map(|what| format!("waiting for {what}")),
     );
-    lines.join("\n") + "\n"
+    lines
 }
 
-/// Formats the summary for the case that only observers respond.
-fn observer_summary(health: &Health) -> String {
+/// Formats the first lines for the case that only observers respond.
+fn observer_summary(health: &Health) -> Vec<String> {
     let mut lines = observers::summary(health);
     lines.extend(health.devices().map(|it| format!("devices {}", describe_devices(it))));
-    lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
-    lines.extend(health.found.server.as_ref().err().map(no_server));
-    lines.join("\n") + "\n"
+    if let Err(why @ NoServer::OnlyObservers) = &health.found.server {
+        lines.push(no_server(why));
+    }
+    lines
 }
 
 fn describe_devices(counts: DeviceCounts) -> String {
@@ -294,21 +281,6 @@ mod tests {
 
     use super::*;
 
-    fn health_of(server: Result<ServerStatus, ConnectError>) -> Health {
-        Health::of(ClusterStatus {
-            cluster: None,
-            server: server
-                .map(|status| ("127.0.0.1:4747".to_owned(), status))
-                .map_err(NoServer::Unreachable),
-            alone_in_list: Vec::new(),
-            without_registry: Vec::new(),
-            rejected: Vec::new(),
-            nodes: Vec::new(),
-            silent: Default::default(),
-            is_outside: false,
-        })
-    }
-
     #[test]
     fn a_proposed_view_and_a_silent_member_are_labelled() {
         let view = |epoch| View {
@@ -317,22 +289,13 @@ mod tests {
             coordinator: NodeId(1),
             members: [NodeId(1)].into_iter().collect(),
         };
-        let health = health_of(Ok(ServerStatus {
-            active: Some(view(3)),
-            proposed: Some(view(4)),
-            ..ServerStatus::default()
-        }));
+        let server =
+            ServerStatus { active: Some(view(3)), proposed: Some(view(4)), ..Default::default() };
+        let server = Ok(("127.0.0.1:4747".to_owned(), server));
+        let health = Health::of(ClusterStatus { server, ..ClusterStatus::default() });
         assert!(cluster_details(&health).contains("epoch 4 with coordinator n1, not active yet"));
-        let summary = summary(&health, &machine_table::rows(&health));
-        assert!(summary.starts_with("status  UNAVAILABLE: the coordinator, n1, does not answer\n"));
-        assert!(summary.contains(RESTART), "{summary}");
-        assert!(!summary.contains("epoch"), "{summary}");
-        assert!(check_serves(&health).unwrap_err().is(Code::Unavailable));
-    }
-
-    #[test]
-    fn a_silent_server_is_shown_with_the_reason() {
-        let health = health_of(Err(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
-        assert!(summary(&health, &[]).contains("server  no server answers: nobody listens"));
+        let text = text(&health, None, &Usage::default());
+        assert!(text.starts_with("status  UNAVAILABLE: the coordinator, n1, does not answer\n"));
+        assert!(text.contains("to do   start the machines") && !text.contains("epoch"), "{text}");
     }
 }

@@ -5,7 +5,6 @@ use quorate_admin::health::Health;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::Command;
 
-use super::observers;
 use quorate_cli_common::args::OperatorArgs;
 use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
@@ -35,8 +34,8 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
         ),
     });
     // The upgrade does not wait for observers, because the cluster does not know all of them.
-    for what in observers::outdated(&health, to) {
-        print_message(&format!("warning: {what}; {}", observers::UPGRADE));
+    for finding in health.outdated_observers() {
+        print_message(&format!("warning: {finding}"));
     }
     Ok(Code::Done)
 }
@@ -44,10 +43,11 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
 /// Returns the newest state machine version, or fails unless every node supports it. A node without support would stop
 /// when the version is raised.
 fn known_to_all(health: &Health) -> Result<u32, Failure> {
-    let newest = newest_known(health)
+    let newest = health
+        .newest_supported_version()
         .ok_or_else(|| Failure::unavailable("no node answers; see `quorate status`"))?;
     for node in &health.found.nodes {
-        let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
+        let name = node.name();
         let why = match &node.status {
             Ok(status) if status.supported_version == newest => continue,
             Ok(_) => format!("{name} runs an older release; upgrade it first"),
@@ -64,31 +64,6 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
     }
     Ok(newest)
 }
-
-pub(super) fn newest_known(health: &Health) -> Option<u32> {
-    health
-        .found
-        .nodes
-        .iter()
-        .flat_map(|node| &node.status)
-        .map(|status| status.supported_version)
-        .max()
-}
-
-/// Returns a message if a node supports a newer state machine version than the cluster uses.
-pub(crate) fn unfinished(health: &Health) -> Option<String> {
-    let version = health.newest_state()?.state_machine_version;
-    let known = newest_known(health)?;
-    (0 < version && version < known).then(|| {
-        format!(
-            "the cluster uses state machine version {version}, but version {known} is available"
-        )
-    })
-}
-
-/// The remedy for an [`unfinished`] upgrade.
-pub(crate) const FINISH: &str =
-    "after every machine runs the new release, run `quorate upgrade finish`";
 
 #[cfg(test)]
 mod tests {
@@ -116,12 +91,9 @@ mod tests {
         Health::of(ClusterStatus {
             cluster: None,
             server: Err(NoServer::OnlyNodes),
-            alone_in_list: Vec::new(),
-            without_registry: Vec::new(),
-            rejected: Vec::new(),
             nodes: (1..).zip(known).map(report).collect(),
             silent: Default::default(),
-            is_outside: false,
+            ..ClusterStatus::default()
         })
     }
 
@@ -145,20 +117,10 @@ mod tests {
         found.nodes[1].status.as_mut().unwrap().observers = vec![report(2), report(3)];
         let health = Health::of(found);
         assert_eq!(known_to_all(&health).unwrap(), 3);
-        let warnings: Vec<_> = observers::outdated(&health, 3).collect();
+        let warnings: Vec<_> = health.outdated_observers().map(|it| it.what).collect();
         assert_eq!(warnings.len(), 1);
         assert!(
             warnings[0].contains("o-00000002 at office does not support state machine version 3")
-        );
-    }
-
-    #[test]
-    fn an_upgrade_is_unfinished_from_its_first_node_on() {
-        assert_eq!(unfinished(&health_of([Some(2), Some(2), None])), None);
-        let found = unfinished(&health_of([Some(2), Some(3), Some(2)]));
-        assert_eq!(
-            found.as_deref(),
-            Some("the cluster uses state machine version 2, but version 3 is available")
         );
     }
 }

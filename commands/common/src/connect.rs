@@ -25,6 +25,9 @@ use crate::local::{self, runtime::RuntimeFile};
 use crate::output::print_message;
 use crate::password::ask_password;
 
+/// The directory that the packages install the configuration of a machine in.
+const MACHINE_CONFIG: &str = "/etc/quorate";
+
 /// The timeout for status requests to unresponsive processes.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -105,6 +108,12 @@ impl ClusterTarget {
                     runtime.addresses(),
                     "the local cluster of `quorate up` is running but does not answer; check the logs \
                      in its directory, or select another cluster with --server ADDR",
+                ),
+                // A production machine listens on the address in its configuration, and needs no second cluster.
+                None if local::existing_nodes(dir) == 0 && Path::new(MACHINE_CONFIG).exists() => (
+                    vec![format!("127.0.0.1:{DEFAULT_PORT}")],
+                    "pass an address from QUORATE_CLUSTER in /etc/quorate/quorate.env with --server \
+                     ADDR, and check the service with `systemctl status quorate`",
                 ),
                 None if local::existing_nodes(dir) == 0 => (
                     vec![format!("127.0.0.1:{DEFAULT_PORT}")],

@@ -18,7 +18,7 @@
 //! * [`jump`]: the revision after a loss of data.
 //! * [`units`]: durations and sizes as people type them.
 //! * [`invariant!`]: asserts an invariant of the protocol.
-//! * [`metrics`]: the metrics that a node reports.
+//! * [`metrics`], [`finding`]: the metrics that a node reports, and the problems that a process or a cluster has.
 //! * [`rpc`]: the messages, by service.
 
 pub mod ids;
@@ -45,4 +45,5 @@ pub mod units;
 pub mod seeded;
 mod invariant;
 pub mod metrics;
+pub mod finding;
 pub mod rpc;

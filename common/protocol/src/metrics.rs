@@ -48,6 +48,13 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
+    /// Returns the measurements that were added since this histogram was `earlier`.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let counts = std::array::from_fn(|at| self.counts[at] - earlier.counts[at]);
+        Self { counts, sum_us: self.sum_us - earlier.sum_us }
+    }
+
     /// Returns an upper bound for a quantile such as 0.99, or `None` if there are no measurements. A quantile beyond
     /// the last bucket counts as that bucket's end.
     #[must_use]

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_protocol::finding::{self, Finding, kinds};
+
+use crate::cluster::KnownCluster;
 
 /// The default stall timeout. It is far longer than an overloaded machine keeps a runnable thread waiting.
 pub const STALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -54,6 +57,18 @@ impl ThreadProgress {
                 ended = &mut work => return ended,
             }
         }
+    }
+
+    /// Returns the findings that every process can have: a hung thread, and a certificate that expires.
+    #[must_use]
+    pub fn findings(&self, cluster: &KnownCluster) -> Vec<Finding> {
+        let valid_s = cluster.credentials().tls.as_ref().and_then(|tls| tls.valid_s());
+        self.hung().into_iter().chain(valid_s.and_then(finding::of_certificate)).collect()
+    }
+
+    #[must_use]
+    pub fn hung(&self) -> Option<Finding> {
+        self.check().err().map(|what| kinds::THREAD_HUNG.found(what))
     }
 
     /// Fails with the name of the thread if a heartbeat is overdue.

@@ -24,6 +24,7 @@
 //! * `ticket`: the credentials, the caller and the charge of one request.
 //! * `logins`: lets a request in.
 //! * [`web`]: serves an HTTP connection.
+//! * [`health`]: the health checks of a machine.
 //! * `dispatch`: the index and the mailboxes.
 //! * `subscriber`: the watches of one consumer.
 
@@ -32,6 +33,7 @@ mod passwords;
 mod ticket;
 mod logins;
 pub mod web;
+pub mod health;
 mod dispatch;
 mod subscriber;
 

@@ -1,16 +1,16 @@
 //! The endpoints for probes and load balancers: `/health`, `/readyz` and `/livez`.
 
-use std::time::Duration;
-
 use hyper::{StatusCode, Uri};
-use quorate_client::router::command::Txn;
+use quorate_gateway::health::{fails_liveness, fails_readiness, own_findings, verdict};
+use quorate_protocol::finding::{Finding, Kind, kinds};
 use serde_json::json;
 
 use crate::caller::EtcdCaller;
 use crate::response::{HttpResponse, json_response, text_response};
 
-/// The timeout of the read that a health check performs.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The findings that fail even a serializable check, which needs no contact with the coordinator.
+const STOP_WEAK_READS: [Kind; 4] =
+    [kinds::MACHINE_DOWN, kinds::THREAD_HUNG, kinds::NODE_CATCHING_UP, kinds::SHARD_SUSPENDED];
 
 /// Returns whether `path` is a health endpoint. etcd also has a subpath of `/readyz` and `/livez` for each individual
 /// check.
@@ -21,48 +21,29 @@ pub(crate) fn is_probe(path: &str) -> bool {
 pub(crate) async fn probe(gateway: &EtcdCaller, uri: &Uri) -> HttpResponse {
     let has =
         |parameter| uri.query().is_some_and(|query| query.split('&').any(|it| it == parameter));
-    let checked = match uri.path() {
-        "/health" => health(gateway, has("serializable=true"), has("exclude=NOSPACE")).await,
-        // Liveness does not require a majority, because a restart would not help a machine that is waiting for one.
-        path if path.starts_with("/livez") => {
-            gateway.own_status().await.map(drop).map_err(|status| status.message)
-        }
-        path => {
-            let serializable =
-                path.ends_with("/serializable_read") || has("exclude=linearizable_read");
-            match gateway.machine.node.progress().check() {
-                Ok(()) => read(gateway, serializable).await,
-                stalled => stalled,
-            }
-        }
+    let path = uri.path();
+    let findings = own_findings(&gateway.client, &gateway.machine.node).await;
+    let is_serializable = has("serializable=true")
+        || has("exclude=linearizable_read")
+        || path.ends_with("/serializable_read");
+    let counts_space = path == "/health" && !has("exclude=NOSPACE");
+    let fails = |finding: &Finding| match finding {
+        _ if path.starts_with("/livez") => fails_liveness(finding),
+        _ if finding.is(&kinds::STORE_FULL) => counts_space,
+        _ if is_serializable => STOP_WEAK_READS.iter().any(|kind| finding.is(kind)),
+        _ => fails_readiness(finding),
     };
+    let checked = verdict(&findings, fails);
     let code = if checked.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    if uri.path() == "/health" {
+    if path == "/health" {
         let health = checked.is_ok().to_string();
-        let reason = checked.err().unwrap_or_default();
+        // Programs that are written for etcd look for its own reasons.
+        let reason = match findings.iter().find(|it| fails(it)) {
+            Some(first) if first.is(&kinds::NODE_ISOLATED) => "RAFT NO LEADER".to_owned(),
+            Some(first) if first.is(&kinds::STORE_FULL) => "ALARM NOSPACE".to_owned(),
+            _ => checked.err().unwrap_or_default(),
+        };
         return json_response(code, &json!({ "health": health, "reason": reason }));
     }
     text_response(code, checked.err().unwrap_or_else(|| "ok".to_owned()) + "\n")
-}
-
-async fn health(gateway: &EtcdCaller, serializable: bool, may_be_full: bool) -> Result<(), String> {
-    read(gateway, serializable).await?;
-    let status = gateway.own_status().await.map_err(|status| status.message)?;
-    if status.is_full() && !may_be_full { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
-}
-
-/// Performs a read in the same way as a client's call.
-async fn read(gateway: &EtcdCaller, serializable: bool) -> Result<(), String> {
-    if !serializable && !gateway.machine.has_leader() {
-        return Err("RAFT NO LEADER".to_owned());
-    }
-    let options = gateway.key_options(serializable, None).timeout(READ_TIMEOUT);
-    let read = gateway.client.query(Txn::default(), options).await;
-    read.map_err(|error| format!("RANGE ERROR: {error}"))?;
-    // That read names no key, so a suspended shard answers it too.
-    let is_shard = gateway.machine.node.with_standing(|it| it.shard.is_some());
-    if is_shard && gateway.own_status().await.map_err(|status| status.message)?.is_suspended {
-        return Err("RANGE ERROR: this shard has lost data, and is suspended".to_owned());
-    }
-    Ok(())
 }

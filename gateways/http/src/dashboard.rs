@@ -75,16 +75,14 @@ pub(crate) async fn cluster(
     let health = Health::take(client, CLUSTER_TIMEOUT).await;
     let sample = sample(client, &health).await;
     let nodes = health.found.nodes.iter();
-    let mut all = health.json();
+    let shards = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await;
+    let mut all = health.json(shards.as_ref());
     all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
     for (index, node) in health.found.nodes.iter().enumerate() {
         all["nodes"][index]["machine_address"] = health.machine_address(node).into();
     }
     all["name"] = to_json(&caller.gateway.config.cluster_name);
     all["outage"] = to_json(health.outage());
-    if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
-        shards.put(&mut all);
-    }
     all["events"] = recorder.events.lock().json();
     // The charts are built from metrics, which not every user may see.
     let range = TimeRange::named(parameters(&uri)["range"].as_str());

@@ -1,4 +1,4 @@
-//! The interface through which a layer adds its metrics, its readiness check and its dashboard section.
+//! The interface through which a layer adds its metrics and its dashboard section.
 
 use std::pin::Pin;
 
@@ -14,12 +14,6 @@ pub type ApiResponse<'a> = Pin<Box<dyn Future<Output = Result<Json, Error>> + Se
 pub trait Extension: Send + Sync {
     /// Adds the layer's metrics. Must not block.
     fn render_metrics(&self, scrape: &mut Scrape);
-
-    /// Fails with a reason while the layer cannot serve its clients. `/readyz` then fails too. Must not block, even if
-    /// the layer's thread hangs.
-    fn check_ready(&self) -> Result<(), String> {
-        Ok(())
-    }
 
     fn section(&self) -> Section;
 

@@ -14,6 +14,7 @@ mod shard;
 mod observers;
 mod process;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -24,9 +25,11 @@ use quorate_admin::health::Health;
 use quorate_admin::json::to_json;
 use quorate_admin::{ClusterStatus, Operator};
 use quorate_client::router::{Cursors, Level, ReadOptions, Router};
+use quorate_gateway::health::own_findings;
 use quorate_gateway::{Arrival, Credentials};
 use quorate_metrics::{Buckets, Labels, Scrape};
 use quorate_protocol::access::Principal;
+use quorate_protocol::finding::{Finding, Scope};
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -96,14 +99,17 @@ pub async fn scrape<'a>(
     is_administrator: bool,
 ) -> Scrape {
     let Sources { client, node, relay, extensions } = sources;
+    let findings = own_findings(client, node);
     let node = node.address();
     let metrics = Operator::new(client).metrics_of(node, CLUSTER_TIMEOUT);
     let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
-    let (own, metrics, cluster) =
-        tokio::join!(own, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
+    let (own, findings, metrics, cluster) =
+        tokio::join!(own, findings, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
     let own = own.as_ref().ok();
     let metrics = metrics.as_ref().ok();
-    let mut scrape = render(own, metrics, &cluster, is_administrator);
+    let health = Health::of(cluster.clone());
+    let mut scrape = render(own, metrics, (&cluster, &health), is_administrator);
+    render_findings(&mut scrape, findings, &health);
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();
         cursors::render(&mut scrape, own, cursors);
@@ -127,12 +133,11 @@ pub async fn scrape<'a>(
 fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
-    cluster: &ClusterStatus,
+    (cluster, health): (&ClusterStatus, &Health),
     is_administrator: bool,
 ) -> Scrape {
     let mut scrape = Scrape::default();
     process::render(&mut scrape);
-    let health = Health::of(cluster.clone());
     observers::render(&mut scrape, &health.observers);
     let mut gauge = |name: &str, help: &str, value: u64| {
         scrape.gauge(&format!("quorate_{name}"), help, value);
@@ -216,6 +221,16 @@ fn render(
         render_histogram(&mut scrape, &format!("quorate_{name}"), help, histogram);
     }
     scrape
+}
+
+/// Reports the findings of this machine and of the cluster. The other machines report their own.
+fn render_findings(scrape: &mut Scrape, own: Vec<Finding>, health: &Health) {
+    let of_cluster = health.findings(None).into_iter().filter(|it| it.scope == Scope::Cluster);
+    let all: BTreeSet<_> = of_cluster.chain(own).map(|it| (it.code, it.severity.name())).collect();
+    let labels =
+        |(code, severity): (String, &str)| vec![("code", code), ("severity", severity.to_owned())];
+    let help = "1 for each problem that this machine or its cluster has.";
+    scrape.gauges("quorate_finding", help, all.into_iter().map(|it| (labels(it), 1_u64)));
 }
 
 /// Reports the role, progress and size of this machine's node.

@@ -20,6 +20,7 @@
 pub mod core;
 pub mod codec;
 pub mod devices;
+pub mod findings;
 #[cfg(feature = "layer")]
 mod login_name;
 #[cfg(feature = "layer")]

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{Author, Denial, Principal, Via};
 use quorate_protocol::command::{Answer, Command, CursorChange, ShardCommand};
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{
-    ChangeReply, CursorCounts, KvRequest, KvResponse, Refused, Role, Servers,
+    ChangeReply, CursorCounts, KvRequest, KvResponse, NodeStatus, Refused, Role, Servers,
 };
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::rpc::source::SourceResponse;
@@ -26,7 +27,8 @@ use quorate_transport::listen::own_node::ShardsReadCall;
 use quorate_transport::{KnownCluster, OwnNode, Responder};
 
 use super::Config;
-use super::meter::{Meter, PendingRequest};
+use super::findings::{self, Facts};
+use super::meter::{Meter, PendingRequest, free_bytes};
 use crate::driver::Driver;
 
 /// The maximum number of changes of one command that the audit log lists.
@@ -44,6 +46,11 @@ pub(super) trait Host {
     fn is_behind(&self) -> bool;
     fn watchers(&self) -> usize;
     fn state_room(&self) -> u64;
+
+    /// Returns why an observer's calls do not reach the coordinator.
+    fn cannot_forward(&self) -> Option<String> {
+        None
+    }
 }
 
 impl Host for Driver {
@@ -223,18 +230,7 @@ impl Clients {
             response.use_public_addresses(host.nodes());
         }
         match &mut response {
-            KvResponse::Status(status) => {
-                if let Some(tls) = &self.cluster.credentials().tls {
-                    status.certificate_valid_s = tls.valid_s();
-                    status.certificate = tls.serial();
-                    status.revoked = tls.revoked();
-                }
-                if status.role != Role::Observer {
-                    status.servers = self.servers.clone();
-                }
-                self.own.run_status_hooks(status);
-                status.cursors = self.count_cursors(host.store(), status.history_bytes_max);
-            }
+            KvResponse::Status(status) => self.complete(status, host, meter),
             KvResponse::Metrics(metrics) if may_see_metrics(host, &who) => {
                 **metrics =
                     meter.results(host.store(), host.watchers(), host.state_room(), &self.data);
@@ -261,6 +257,29 @@ impl Clients {
             }
             (_, caller) => caller.send(response),
         }
+    }
+
+    /// Adds what only the shell knows to a status.
+    fn complete(&mut self, status: &mut NodeStatus, host: &impl Host, meter: &mut Meter) {
+        if let Some(tls) = &self.cluster.credentials().tls {
+            status.certificate_valid_s = tls.valid_s();
+            status.certificate = tls.serial();
+            status.revoked = tls.revoked();
+        }
+        if status.role != Role::Observer {
+            status.servers = self.servers.clone();
+        }
+        status.cursors = self.count_cursors(host.store(), status.history_bytes_max);
+        status.clock_ms = now_ms();
+        let facts = Facts {
+            has_caught_up: host.caught_up_store().is_some(),
+            disk_free_bytes: free_bytes(&self.data),
+            log_write_us: meter.recent_log_write_us(),
+            cannot_forward: host.cannot_forward(),
+        };
+        status.findings = self.own.progress().findings(&self.cluster);
+        status.findings.extend(findings::of(status, host.settings(), &facts));
+        self.own.run_status_hooks(status);
     }
 
     fn count_cursors(&mut self, store: Option<&Store>, history_bytes_max: u64) -> CursorCounts {

@@ -22,6 +22,9 @@ const TRACKED_MAX: usize = 1 << 12;
 /// A slow request is forgotten after this long.
 const SLOW_LASTS_MS: u64 = 600_000;
 
+/// A log write counts as recent for at least this long.
+const RECENT: Duration = Duration::from_secs(120);
+
 /// The maximum number of characters that are shown of a key.
 const KEY_CHARS_MAX: usize = 48;
 
@@ -56,6 +59,8 @@ pub(super) struct Meter {
     batches: VecDeque<Batch>,
     log_writes: VecDeque<(Ticket, Instant)>,
     apply_began: Option<Instant>,
+    /// The log writes at the last two times that the recent ones were set aside, and the later of those times.
+    earlier_log: ([Histogram; 2], Option<Instant>),
 }
 
 impl Meter {
@@ -70,6 +75,16 @@ impl Meter {
         while let Some((_, began)) = self.log_writes.pop_front_if(|(at, _)| *at <= ticket) {
             record(&mut self.meters.log, began.elapsed());
         }
+    }
+
+    /// Returns the 99th percentile of the recent log writes.
+    pub(super) fn recent_log_write_us(&mut self) -> Option<u64> {
+        let ([older, newer], at) = &mut self.earlier_log;
+        if at.get_or_insert_with(Instant::now).elapsed() > RECENT {
+            *older = std::mem::replace(newer, self.meters.log.clone());
+            *at = Some(Instant::now());
+        }
+        self.meters.log.since(older).quantile_us(0.99)
     }
 
     pub(super) fn ordered(&mut self, last: EntryId) {
@@ -122,7 +137,6 @@ impl Meter {
         data: &Path,
     ) -> Metrics {
         self.forget_old();
-        let disk = rustix::fs::statvfs(data);
         let requests = self.requests.iter();
         let requests = requests.map(|((what, outcome), count)| {
             (what.trim_start_matches("store.").to_owned(), (*outcome).to_owned(), *count)
@@ -141,7 +155,7 @@ impl Meter {
             quota_count: store.map_or(0, Store::quota_count) as u64,
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+            disk_free_bytes: free_bytes(data).unwrap_or(0),
             state_bytes_max: limits().state_bytes,
             ..self.meters.clone()
         }
@@ -203,6 +217,10 @@ impl Meter {
         slow.sort_by_key(|it| std::cmp::Reverse(it.total_us));
         slow.truncate(SLOW_MAX);
     }
+}
+
+pub(super) fn free_bytes(directory: &Path) -> Option<u64> {
+    rustix::fs::statvfs(directory).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Returns a one-word label for a request's outcome. A transaction whose condition is not met has still run, so it is

@@ -19,12 +19,13 @@
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections. `clients`: calls from clients. `gateways`: the gateways of this process.
 //! * [`observer`]: an observer's main loop and calls. This file has a node's main loop and calls.
-//! * `trace`: spans, events and log lines. `meter`: latency measurements.
+//! * `trace`: spans, events and log lines. `meter`: latency measurements. `findings`: the node's health.
 
 mod heartbeats;
 pub(crate) mod directory;
 pub mod identity;
 mod clients;
+mod findings;
 mod gateways;
 mod inbox;
 mod job_thread;

@@ -17,7 +17,7 @@ use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::source::{News, SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
@@ -29,10 +29,13 @@ use quorate_transport::dial::leader::RegistryLink;
 use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
 use quorate_transport::wire::trace_context;
-use quorate_transport::{Accepted, CallError, ConnectError, Link, Responder, Service, boxed};
+use quorate_transport::{
+    Accepted, CallError, ConnectError, Link, OwnNode, Responder, Service, boxed,
+};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::clients::{ClientCall, Host, ReplyTo};
 use super::directory::{DataDirectory, OBSERVER};
@@ -47,6 +50,10 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// The timeout for asking a configured address for the list of nodes.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval at which an observer checks that it reaches the coordinator, and the interval after a failed check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of cached links. A limit is needed because nodes come and go.
 const LINKS_MAX: usize = 64;
@@ -69,6 +76,8 @@ struct Observing {
     driver: Driver,
     view: Option<View>,
     nodes: Directory,
+    /// The result of [`check_forwarding`].
+    cannot_forward: watch::Sender<Option<String>>,
 }
 
 impl Host for Observing {
@@ -106,6 +115,10 @@ impl Host for Observing {
 
     fn state_room(&self) -> u64 {
         self.driver.state_room()
+    }
+
+    fn cannot_forward(&self) -> Option<String> {
+        self.cannot_forward.borrow().clone()
     }
 }
 
@@ -165,6 +178,7 @@ impl Process for Observer {
                 driver: Driver::new(Moment::default(), initial),
                 view: None,
                 nodes: [(id, registration)].into_iter().collect(),
+                cannot_forward: watch::Sender::default(),
             },
             links: BTreeMap::new(),
         };
@@ -192,6 +206,10 @@ impl Process for Observer {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut burst = Vec::new();
+        let mut checking = JoinSet::new();
+        let check =
+            check_forwarding(self.shell.config.own.clone(), self.host.cannot_forward.clone());
+        checking.spawn(essential("the check of the coordinator", check));
         loop {
             tokio::select! {
                 biased;
@@ -376,6 +394,27 @@ impl Observer {
             let found = worst.filter(|_| found.is_empty()).map_or(Ok(found), Err);
             inbox.drive(observer::Input::Found(found));
         }));
+    }
+}
+
+/// Keeps checking that calls reach the coordinator. An observer can follow another node without reaching that one.
+async fn check_forwarding(own: OwnNode, cannot_forward: watch::Sender<Option<String>>) {
+    let link = own.link();
+    let mut has_failed = false;
+    loop {
+        drop(own.standing().wait_for(|it| it.is_current).await);
+        let problem = match link.call(KvRequest::Committed {}, FIND_TIMEOUT).await {
+            // A denial comes from the coordinator too.
+            Ok(response) => response
+                .refused()
+                .filter(|it| !matches!(it, Refused::Denied(_)))
+                .map(ToString::to_string),
+            Err(_) => Some("the coordinator does not answer".to_owned()),
+        };
+        // A single failure may be due to an election.
+        let is_repeated = std::mem::replace(&mut has_failed, problem.is_some());
+        cannot_forward.send_replace(problem.filter(|_| is_repeated));
+        sleep(if has_failed { RECHECK_INTERVAL } else { CHECK_INTERVAL }).await;
     }
 }
 

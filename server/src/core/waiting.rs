@@ -1,6 +1,6 @@
 //! Describes what the server is waiting for, for `status`.
 
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::{Members, Registration, View};
 
@@ -73,7 +73,9 @@ impl Core {
             }
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
-            return format!("{who} to start a new history: {answers}");
+            let is_new = self.state.incarnation == Incarnation::default();
+            let what = if is_new { "form the cluster" } else { "start a new history" };
+            return format!("{who} to {what}: {answers}");
         }
         let needed = members.takeover_quorum();
         let in_all = if copies > needed {

@@ -212,7 +212,7 @@ async fn run(
     let (asked, mut questions) = mpsc::unbounded_channel();
     let (answers, mut answered) = mpsc::unbounded_channel();
     let (incompatible, mut found_incompatible) = mpsc::channel(1);
-    let disk = Disk::start(save, done, progress).map_err(Error::Thread)?;
+    let disk = Disk::start(save, done, progress.clone()).map_err(Error::Thread)?;
     let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
     let mut shell = Shell {
         forwarder: Forwarder::new(start.servers.clone()),
@@ -232,6 +232,7 @@ async fn run(
         },
         known,
         zone,
+        progress,
         logged: Logged::Follows,
         disk,
         stopped: None,
@@ -359,6 +360,7 @@ struct Shell {
     forwarder: Forwarder,
     known: KnownCluster,
     zone: Option<String>,
+    progress: ThreadProgress,
     disk: Disk,
     stopped: Option<StopReason>,
     /// The span of the election that is under way.
@@ -529,8 +531,11 @@ impl Shell {
                 if waiting.is_command_at_leader && answer.is_not_leading() {
                     return;
                 }
-                if let (RegistryResponse::Status(status), Some(zone)) = (&mut *answer, &self.zone) {
-                    status.zones = vec![(status.address.clone(), zone.clone())];
+                if let RegistryResponse::Status(status) = &mut *answer {
+                    let at = &status.address;
+                    status.zones.extend(self.zone.clone().map(|zone| (at.clone(), zone)));
+                    let findings = self.progress.findings(&self.known).into_iter();
+                    status.findings.extend(findings.map(|finding| (at.clone(), finding)));
                 }
                 let state = self.member.core().map(Core::state);
                 waiting.send(*answer, state.map(|state| &state.directory));

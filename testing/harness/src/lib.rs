@@ -61,8 +61,8 @@ pub use outside::Outside;
 pub use ports::{free_address, free_pair, free_pairs, hold_default_ports};
 pub use process::{Process, assert_exit, exit_of, is_alive, read_log, rss_anon_bytes, tail};
 pub use program::{
-    executable, problems_of_cluster, program, quorate, quorate_command, run_ok, run_script, stderr,
-    stdout, succeeds,
+    assert_unready_everywhere, executable, has_finding, problems_of_cluster, program, quorate,
+    quorate_command, run_ok, run_script, stderr, stdout, succeeds,
 };
 pub use small_disk::SmallDisk;
 pub use unchanged::leaves_alone;

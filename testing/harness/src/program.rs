@@ -71,9 +71,27 @@ pub fn stdout(output: &Output) -> String {
 
 /// Returns the problems in the output of `doctor`, except those that depend on the disk of the test machine.
 pub fn problems_of_cluster(doctor: &str) -> Vec<&str> {
-    let is_local =
-        |line: &str| line.contains("the disk is slow") || line.contains("low disk space");
+    let is_local = |line: &str| line.ends_with("[disk_slow]") || line.ends_with("[disk_low]");
     doctor.lines().filter(|line| line.starts_with('!') && !is_local(line)).collect()
+}
+
+/// Returns whether the output of `status --json` has a finding with this code.
+pub fn has_finding(status: &serde_json::Value, code: &str) -> bool {
+    status["findings"].as_array().is_some_and(|all| all.iter().any(|it| it["code"] == code))
+}
+
+/// Checks that every front end reports a finding that makes the machine with the HTTP port `http` unready.
+pub fn assert_unready_everywhere(fleet: &crate::Fleet, http: &str, code: &str) {
+    let tag = format!("[{code}]");
+    for command in ["status", "doctor"] {
+        let output = fleet.run(&[command]);
+        assert!(stdout(&output).contains(&tag) && !output.status.success(), "{output:?}");
+    }
+    let get = |path| crate::attacks::web::get(http, path, "");
+    let (status, text) = get("/readyz");
+    assert!(status == 503 && text.contains(&tag), "{text}");
+    assert!(get("/api/cluster").1.contains(&format!("\"code\":\"{code}\"")));
+    assert!(get("/metrics").1.contains(&format!("quorate_finding{{code=\"{code}\"")));
 }
 
 pub fn stderr(output: &Output) -> String {

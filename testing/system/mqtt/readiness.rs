@@ -33,6 +33,7 @@ async fn a_machine_is_not_ready_while_its_broker_is_frozen_for_longer_than_its_l
     strace.args(["-qq", "-o", "/dev/null", "-e", "inject=all:delay_enter=600s", "-p"]);
     let strace = Process::spawn(strace.arg(thread.unwrap().file_name().unwrap()));
     wait_for_readyz(&http, 503, "the MQTT broker has made no progress").await;
+    quorate_harness::assert_unready_everywhere(&fleet, &http, "mqtt_broker_stopped");
     drop(strace);
     wait_for_readyz(&http, 200, "ok").await;
 }

@@ -167,16 +167,6 @@ fn status_prints_json_even_without_a_cluster() {
 }
 
 #[test]
-fn doctor_warns_of_unencrypted_connections_to_other_machines() {
-    // The first address is reserved for documentation, so nothing responds there.
-    for (address, warns) in [("192.0.2.1:4747".to_owned(), true), (free_address(), false)] {
-        let ended = run(&["doctor", "--timeout", "100ms", "--server", &address]);
-        assert_eq!(ended.code, 5, "{}", ended.stderr);
-        assert_eq!(ended.stdout.contains("not encrypted"), warns, "{}", ended.stdout);
-    }
-}
-
-#[test]
 fn no_environment_variable_abandons_data() {
     for command in ["server", "node"] {
         let ended = run(&[command, "--help"]);

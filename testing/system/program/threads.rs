@@ -87,7 +87,7 @@ async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_
         strace.args(["-qq", "-o", "/dev/null", "-e", "inject=all:delay_enter=600s", "-p"]);
         (name, Process::spawn(strace.arg(thread_id(fleet.pid(0), name))), fleet, ports)
     });
-    for (name, _, _, [http, etcd, _]) in &hung {
+    for (name, _, fleet, [http, etcd, _]) in &hung {
         for port in [http, etcd] {
             let expected = format!("the {name} thread is not making progress");
             let look = async || match readyz(port) {
@@ -96,6 +96,7 @@ async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_
             };
             within(Duration::from_secs(90), &expected, look).await;
         }
+        quorate_harness::assert_unready_everywhere(fleet, http, "thread_hung");
     }
 }
 

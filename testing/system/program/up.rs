@@ -171,7 +171,10 @@ fn any_machine_may_go_and_status_says_what_is_left() {
         assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
         wait_until("status says degraded", || status(dir).0 == Some(7));
         let (_, degraded) = status(dir);
-        assert!(degraded["serves"] == true && degraded["degraded"].is_string(), "{degraded:#}");
+        assert!(
+            degraded["serves"] == true && quorate_harness::has_finding(&degraded, "no_spare"),
+            "{degraded:#}"
+        );
         run_ok(dir, &["up", "restart", node]);
         wait_for_members(dir, [1, 2, 3]);
         wait_until("status says healthy", || status(dir).0 == Some(0));
@@ -202,7 +205,7 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     assert!(found.contains("the cluster is unavailable"), "{found}");
     let said = stderr(&quorate(dir, &["status"]).output().unwrap());
     assert!(said.contains("run `quorate doctor`"), "{said}");
-    assert!(found.contains("cannot read the settings") && found.contains("n1 does not"), "{found}");
+    assert!(found.contains("n1 does not"), "{found}");
     let restart = quorate(dir, &["up", "restart", "3"]).output().unwrap();
     assert_eq!(restart.status.code(), Some(5), "{}", stderr(&restart));
     assert!(stderr(&restart).contains("cannot register yet"), "{}", stderr(&restart));
@@ -260,7 +263,8 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     wait_until("every node is a member", || {
         let status = quorate(dir, &["status", "-o", "json", "--server", &all]).output().unwrap();
         let status: Json = serde_json::from_slice(&status.stdout).unwrap();
-        status["members"] == serde_json::json!([1, 2, 3]) && status["degraded"].is_null()
+        status["members"] == serde_json::json!([1, 2, 3])
+            && !quorate_harness::has_finding(&status, "no_spare")
     });
 }
 

@@ -72,7 +72,7 @@ fn a_healthy_cluster_that_advertises_unreachable_addresses_is_not_reported_as_do
         let status = fleet.status();
         status["serves"] == true
             && status["members"] == json!([1, 2, 3])
-            && status["degraded"].is_null()
+            && !quorate_harness::has_finding(&status, "no_spare")
     });
     let found = stdout(&fleet.run(&["doctor", "--timeout", "1s"]));
     for advice in ["machine remove", "machine replace", "rebuild", "cluster is unavailable"] {
@@ -124,7 +124,7 @@ fn failed_commands_are_reported_and_the_shell_forgives() {
     assert_eq!((&said["error"], &said["code"]), (&json!("command"), &json!(1)), "{said}");
 
     let said = stdout(&run_script(dir, &["shell"], "quorate read k\ndoctor\n"));
-    assert!(said.starts_with("2\n") && said.contains("the same version"), "{said}");
+    assert!(said.starts_with("2\n") && said.contains("ok  the cluster is available"), "{said}");
 }
 
 #[test]

@@ -37,12 +37,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     ok(&cluster, "write b/k v");
     assert!(ok(&cluster, "status").contains("2 of 2 available; the machines below are shard 1"));
     let doctor = stdout(&cluster.run(&["doctor"]));
-    for finding in [
-        "ok  shard 2: all servers answer (1 in total)",
-        "ok  all shards are available (2 in total)",
-    ] {
-        assert!(doctor.contains(finding), "{doctor}");
-    }
+    assert!(doctor.contains("ok  all shards are available (2 in total)"), "{doctor}");
     assert!(get(&http, "/v1/kv/b/k").ends_with("\r\n\r\nv"));
 
     cluster.fleet_mut(2).kill(0);

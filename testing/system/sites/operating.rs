@@ -171,7 +171,7 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     expect(&observer.run(&["status"]), 0, "this observer is following its cluster");
     let doctor = stdout(&observer.run(&["doctor"]));
     assert!(
-        doctor.contains("can reach the coordinator") && !doctor.contains("not following"),
+        doctor.contains("is following the cluster") && !doctor.contains("not following"),
         "{doctor}"
     );
     assert!(get(&at_observer, "/readyz").contains(" 200 "));
@@ -182,17 +182,13 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     signal(observer.pid(), "STOP");
     wait_until("it is silent", || fleet.status()["observers"][0]["state"] == "silent");
     expect(&fleet.run(&["status"]), 0, &format!("warning {name} is silent"));
-    expect(
-        &fleet.run(&["doctor"]),
-        7,
-        &format!("{name} is not following the cluster: the observer has not reported"),
-    );
+    expect(&fleet.run(&["doctor"]), 7, &format!("{name} is silent: the observer has not reported"));
     assert_eq!(metric(&at_machine, "quorate_observer_following"), Some(0.0));
     fleet.kill(0);
     signal(observer.pid(), "CONT");
     wait_until("it is behind", || observer.run(&["status"]).status.code() == Some(5));
     expect(&observer.run(&["status"]), 5, "the observer is not following its cluster");
-    expect(&observer.run(&["doctor"]), 5, &format!("{name} is not following"));
+    expect(&observer.run(&["doctor"]), 5, "[observer_not_following]");
     assert!(get(&at_observer, "/readyz").contains(" 503 "));
     assert!(get(&at_observer, "/healthz").contains(" 200 "));
     assert_eq!(metric(&at_observer, "quorate_observer_following"), Some(0.0));

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
+use crate::finding::{FINDINGS_MAX, Finding};
 use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
@@ -329,6 +330,9 @@ pub struct ServerStatus {
     /// Addresses of servers, with their `--zone`. A server reports only its own.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub zones: Vec<(String, String)>,
+    /// Addresses of servers, with the problems of their processes. A server reports only its own.
+    #[serde(deserialize_with = "list::at_most::<_, _, FINDINGS_MAX>")]
+    pub findings: Vec<(String, Finding)>,
 }
 
 /// One registry member, as another server sees it.

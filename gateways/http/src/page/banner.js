@@ -8,6 +8,7 @@ import { fill, h, sentence } from './ui.js'
 
 const $ = id => document.getElementById(id)
 const doctor = () => ['Run ', h('code', 'quorate doctor'), ' for a diagnosis.']
+const explain = ({ what, remedy, code }) => `${sentence(`${what}; ${remedy}`)} [${code}]`
 
 // The cluster name from `--cluster-name`, or else the start of the cluster id.
 let name = ''
@@ -18,22 +19,24 @@ export function showCluster(cluster) {
   $('name').textContent = name
   $('name').title = cluster.cluster ? `Cluster id ${cluster.cluster}` : name
   $('name').hidden = !name
-  const [warning] = cluster.warnings
-  if (cluster.serves && warning) {
-    show('warn', 'Needs attention', 'The cluster is available, but needs attention', sentence(warning))
+  const [worst, ...others] = cluster.findings.filter(finding => finding.severity !== 'advice').map(explain)
+  if (cluster.serves && worst) {
+    show('warn', 'Needs attention', 'The cluster is available, but needs attention', worst, others)
   } else if (cluster.serves) {
     show('good', cluster.only_observers ? 'Following' : 'Available')
   } else if (cluster.only_observers) {
     show('bad', 'Behind', 'This observer is not following the cluster', sentence(cluster.outage), [
       'Check the network between this observer and the machines of the cluster.',
-      'Open the dashboard of one of those machines to see whether the cluster is available.',
+      'Open the dashboard of one of those machines to see whether the cluster is available.', ...others,
     ])
   } else if (cluster.serves_is_unknown) {
     show('bad', 'Unknown', 'This machine cannot tell whether the cluster is available', sentence(cluster.outage), [
-      'Check the network between this machine and the others.', 'Open the dashboard of another machine.', doctor(),
+      'Check the network between this machine and the others.', 'Open the dashboard of another machine.', doctor(), ...others,
     ])
   } else {
-    show('bad', 'Unavailable', 'The cluster is unavailable', sentence(cluster.outage), outageAdvice(cluster))
+    show('bad', 'Unavailable', 'The cluster is unavailable', sentence(cluster.outage), [
+      ...outageAdvice(cluster), ...others,
+    ])
   }
 }
 

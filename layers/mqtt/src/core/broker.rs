@@ -216,6 +216,7 @@ impl Broker {
             is_router: self.router.is_elected(),
             sessions: mirror.sessions().len(),
             unrouted: mirror.unrouted().len(),
+            oldest_unrouted: mirror.unrouted().front().map(|message| message.place.revision),
             log_messages,
             log_bytes,
             log_bytes_max: self.shared.limits.log_bytes_max as u64,

@@ -96,6 +96,7 @@ pub struct Gauges {
     pub sessions: usize,
     /// Messages that wait for the router.
     pub unrouted: usize,
+    pub oldest_unrouted: Option<quorate_protocol::ids::Revision>,
     pub log_messages: usize,
     pub log_bytes: usize,
     pub log_bytes_max: u64,

@@ -30,6 +30,7 @@ use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
 use quorate_process::port::{Port, is_loopback, with_port};
+use quorate_protocol::finding::expiry;
 use quorate_transport::admission::limits::limits;
 use quorate_transport::listen::devices::{CertificateFiles, DeviceTls, PortCertificate};
 use rustix::process::{Resource, getrlimit};
@@ -37,6 +38,7 @@ use serde_json::Value as Json;
 
 pub use self::args::{DeviceCommand, ImportArgs, LimitArgs, NewDevice};
 pub use self::dispatch::device;
+use crate::findings::MQTT_CERTIFICATE_EXPIRING;
 use crate::shell::{Listener, Monitor, serve};
 
 /// The default port of MQTT with TLS.
@@ -75,6 +77,13 @@ impl Layer for Mqtt {
             // The gateway stops before the node, because it needs the node to disconnect its
             // devices cleanly.
             assembly.before_stop(async move { gateway.leave().await });
+        }
+        if let Some(certificate) = certificate.clone() {
+            assembly.node.add_status_hook(move |status| {
+                let what = expiry(certificate.valid_s())
+                    .map(|when| format!("the MQTT certificate {when}"));
+                status.findings.extend(what.map(|what| MQTT_CERTIFICATE_EXPIRING.found(what)));
+            });
         }
         assembly.extend_http(Dashboard { monitor, certificate });
         Ok(())
@@ -172,10 +181,6 @@ impl Extension for Dashboard {
         if let Some(certificate) = &self.certificate {
             metrics::render_certificate(scrape, certificate);
         }
-    }
-
-    fn check_ready(&self) -> Result<(), String> {
-        self.monitor.as_ref().map_or(Ok(()), Monitor::check_ready)
     }
 
     fn section(&self) -> Section {

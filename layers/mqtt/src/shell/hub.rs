@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::calls;
 use super::outbox::{Outbox, State};
-use super::readiness::Readiness;
+use super::readiness::{Readiness, full_log};
 use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input, Requester};
 
 /// The time that a graceful shutdown waits for the gateway to revoke its lease. The timeout is needed because the
@@ -74,11 +74,6 @@ impl Monitor {
         Some((counts, hub.broker.as_ref().map(Broker::gauges)))
     }
 
-    /// Fails with a reason if the broker has stopped or is frozen. Never waits for the broker's lock.
-    pub fn check_ready(&self) -> Result<(), String> {
-        self.readiness.check(std::time::Instant::now())
-    }
-
     /// Disconnects all devices, stops accepting new ones, and revokes the gateway's lease. The devices then move to
     /// other machines immediately, and another router takes over. The node must still be running.
     pub async fn leave(&self) {
@@ -113,7 +108,12 @@ pub(super) struct Gateway {
 impl Gateway {
     pub(super) fn new(client: Router, node: OwnNode, hub: Monitor) -> Arc<Self> {
         let (reported, counts) = watch::channel(None);
-        node.add_status_hook(move |status| status.devices = *counts.borrow());
+        let readiness = hub.readiness.clone();
+        node.add_status_hook(move |status| {
+            status.devices = *counts.borrow();
+            status.findings.extend(readiness.finding(std::time::Instant::now()));
+            status.findings.extend(status.devices.and_then(full_log));
+        });
         Arc::new(Self {
             client,
             node,

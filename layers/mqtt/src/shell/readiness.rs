@@ -1,4 +1,4 @@
-//! Tells `/readyz` whether this machine's broker can serve devices.
+//! The state of this machine's broker, for its findings.
 //!
 //! This state is separate from the broker's lock, because a frozen thread may hold that lock.
 
@@ -6,7 +6,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_protocol::finding::Finding;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_transport::sync::Mutex;
+
+use crate::findings::{MQTT_BROKER_STOPPED, MQTT_LOG_FILLING, MQTT_ROUTER_STALLED};
+
+/// A router is stalled if the same message has been the next to route for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The percentage of its size limit at which the message log is reported.
+const LOG_PERCENT_MAX: u64 = 80;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -23,6 +34,8 @@ enum BrokerState {
         /// The last time at which the broker's thread was known to make progress.
         heartbeat: Instant,
         lease_ttl: Duration,
+        /// The next message that this broker has to route, and since when it has been the next.
+        next_to_route: Option<(Revision, Instant)>,
     },
     Stopped {
         why: String,
@@ -31,7 +44,8 @@ enum BrokerState {
 
 impl Readiness {
     pub(super) fn set_running(&self, lease_ttl: Duration) {
-        *self.0.lock() = BrokerState::Running { heartbeat: Instant::now(), lease_ttl };
+        *self.0.lock() =
+            BrokerState::Running { heartbeat: Instant::now(), lease_ttl, next_to_route: None };
     }
 
     pub(super) fn set_stopped(&self, why: &str) {
@@ -40,6 +54,14 @@ impl Readiness {
 
     pub(super) fn set_unused(&self) {
         *self.0.lock() = BrokerState::Unused;
+    }
+
+    pub(super) fn set_next_to_route(&self, next: Option<Revision>, now: Instant) {
+        if let BrokerState::Running { next_to_route, .. } = &mut *self.0.lock()
+            && next_to_route.map(|(revision, _)| revision) != next
+        {
+            *next_to_route = next.map(|revision| (revision, now));
+        }
     }
 
     /// Records heartbeats. Must run on the broker's thread.
@@ -52,39 +74,77 @@ impl Readiness {
         }
     }
 
-    /// Fails with the reason why devices should use another machine.
-    pub(super) fn check(&self, now: Instant) -> Result<(), String> {
+    /// Returns the reason why devices should use another machine.
+    pub(super) fn finding(&self, now: Instant) -> Option<Finding> {
         match &*self.0.lock() {
-            BrokerState::Running { heartbeat, lease_ttl } if now > *heartbeat + *lease_ttl => {
-                Err(format!(
+            BrokerState::Running { heartbeat, lease_ttl, .. } if now > *heartbeat + *lease_ttl => {
+                Some(MQTT_BROKER_STOPPED.found(format!(
                     "the MQTT broker has made no progress for {} seconds, so it has lost its lease",
                     (now - *heartbeat).as_secs()
-                ))
+                )))
             }
-            BrokerState::Unused | BrokerState::Running { .. } => Ok(()),
-            BrokerState::Stopped { why } => Err(format!("the MQTT broker has stopped: {why}")),
+            BrokerState::Running { next_to_route: Some((_, since)), .. }
+                if now > *since + STALLED_AFTER =>
+            {
+                let seconds = (now - *since).as_secs();
+                let what = format!(
+                    "the MQTT router has not routed a waiting message for {seconds} seconds"
+                );
+                Some(MQTT_ROUTER_STALLED.found(what))
+            }
+            BrokerState::Unused | BrokerState::Running { .. } => None,
+            BrokerState::Stopped { why } => {
+                Some(MQTT_BROKER_STOPPED.found(format!("the MQTT broker has stopped: {why}")))
+            }
         }
     }
+}
+
+pub(super) fn full_log(counts: DeviceCounts) -> Option<Finding> {
+    let percent = counts.log_bytes.saturating_mul(100).checked_div(counts.log_bytes_max)?;
+    (percent > LOG_PERCENT_MAX).then(|| {
+        MQTT_LOG_FILLING.found(format!(
+            "queued messages for MQTT devices use {percent}% of mqtt_log_bytes; at the limit, the \
+             users with the largest backlogs lose their oldest messages"
+        ))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LEASE_TTL: Duration = Duration::from_secs(5);
+    const LEASE_TTL: Duration = Duration::from_secs(60);
 
     #[test]
     fn only_a_broker_that_is_needed_can_make_a_machine_unready() {
         let readiness = Readiness::default();
         let later = Instant::now() + 1_000 * LEASE_TTL;
-        assert_eq!(readiness.check(later), Ok(()));
+        assert_eq!(readiness.finding(later), None);
         let start = Instant::now();
         readiness.set_running(LEASE_TTL);
-        assert_eq!(readiness.check(start + LEASE_TTL), Ok(()));
-        assert!(readiness.check(later).is_err());
+        assert_eq!(readiness.finding(start + LEASE_TTL), None);
+        assert!(readiness.finding(later).unwrap().is(&MQTT_BROKER_STOPPED));
         readiness.set_stopped("no lease");
-        assert_eq!(readiness.check(start), Err("the MQTT broker has stopped: no lease".to_owned()));
+        assert_eq!(readiness.finding(start).unwrap().what, "the MQTT broker has stopped: no lease");
         readiness.set_unused();
-        assert_eq!(readiness.check(later), Ok(()));
+        assert_eq!(readiness.finding(later), None);
+    }
+
+    #[test]
+    fn a_router_is_stalled_only_while_the_same_message_waits() {
+        let readiness = Readiness::default();
+        readiness.set_running(LEASE_TTL);
+        let start = Instant::now();
+        let is_stalled = |next: Option<u64>, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            readiness.set_next_to_route(next.map(Revision), now);
+            readiness.finding(now).is_some_and(|it| it.is(&MQTT_ROUTER_STALLED))
+        };
+        let steps = [(Some(1), 0), (Some(2), 9), (Some(2), 18), (Some(2), 20), (None, 40)];
+        assert_eq!(
+            steps.map(|(next, at)| is_stalled(next, at)),
+            [false, false, false, true, false]
+        );
     }
 }

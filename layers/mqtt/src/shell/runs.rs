@@ -116,6 +116,8 @@ async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
 async fn report(gateway: &Gateway) -> Infallible {
     loop {
         let gauges = gateway.lock().broker.as_ref().map(Broker::gauges);
+        let next = gauges.filter(|it| it.is_router).and_then(|it| it.oldest_unrouted);
+        gateway.readiness().set_next_to_route(next, std::time::Instant::now());
         gateway.reported.send_replace(gauges.map(|it| DeviceCounts {
             online: it.connections as u64,
             sessions: it.sessions as u64,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::lists::CursorCounts;
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
+use crate::finding::{FINDINGS_MAX, Finding};
 use crate::ids::{ClusterId, DiskId, Incarnation, NodeId, Revision, ShardId};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
@@ -107,6 +108,11 @@ pub struct NodeStatus {
     pub servers: Servers,
     /// Whether the cluster is a shard that has lost data, and serves no keys until an operator resumes it.
     pub is_suspended: bool,
+    /// The machine's clock, in milliseconds since 1970.
+    pub clock_ms: u64,
+    /// The problems that the node's process knows of.
+    #[serde(deserialize_with = "list::at_most::<_, _, FINDINGS_MAX>")]
+    pub findings: Vec<Finding>,
 }
 
 /// Addresses of servers.

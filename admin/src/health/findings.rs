@@ -1,0 +1,166 @@
+//! The list of a cluster's findings: those that its processes report, and those that need the whole cluster.
+
+use std::cmp::Reverse;
+
+use quorate_client::ConnectError;
+use quorate_protocol::finding::{Finding, Scope, kinds};
+use quorate_protocol::rpc::registry::{RegistryMemberStatus, ServerStatus};
+
+use super::{Health, Obstacle, Reach, ShardsHealth};
+use crate::{NoServer, NodeReport};
+
+impl Health {
+    /// Returns all problems of the cluster and of its other shards, the most severe first.
+    #[must_use]
+    pub fn findings(&self, shards: Option<&ShardsHealth>) -> Vec<Finding> {
+        let mut all = Vec::from_iter(self.outage_finding());
+        all.extend(self.registry_finding());
+        all.extend(self.current_nodes().filter_map(|report| self.silence(report)));
+        all.extend(self.absent_servers());
+        all.extend(self.degraded().map(|what| kinds::NO_SPARE.found(what)));
+        all.extend(self.unconfirmed().map(|what| kinds::MACHINE_UNCONFIRMED.found(what)));
+        all.extend(self.reach_finding());
+        let one_copy = self.one_copy_risk().filter(|_| self.has_one_copy());
+        all.extend(one_copy.map(|what| kinds::ONE_COPY.found(what)));
+        all.extend(self.reported());
+        all.extend(self.configuration_findings());
+        all.extend(self.backlog_findings());
+        all.extend(self.observer_findings());
+        all.extend(shards.into_iter().flat_map(ShardsHealth::findings));
+        all.sort_by_key(|finding| Reverse(finding.severity));
+        all
+    }
+
+    /// Returns the findings that the processes report about themselves.
+    fn reported(&self) -> Vec<Finding> {
+        let mut all: Vec<Finding> = Vec::new();
+        let newest = self.newest_state();
+        for report in &self.found.nodes {
+            let Ok(status) = &report.status else { continue };
+            // A stale state says nothing about the cluster, unless there is no better one.
+            let is_recent = !status.is_behind || newest == Some(status);
+            for finding in status.findings.iter().cloned() {
+                match finding.scope {
+                    Scope::Machine => all.push(finding.at(report.name())),
+                    Scope::Cluster if is_recent && all.iter().all(|it| it.code != finding.code) => {
+                        all.push(finding);
+                    }
+                    Scope::Cluster => {}
+                }
+            }
+        }
+        for (address, finding) in self.server().into_iter().flat_map(|server| &server.findings) {
+            let mut of_node =
+                self.nodes_beside(address).flat_map(|it| &it.status).flat_map(|it| &it.findings);
+            if of_node.all(|it| it.code != finding.code) {
+                all.push(finding.clone().at(format_args!("the server at {address}")));
+            }
+        }
+        all
+    }
+
+    fn nodes_beside(&self, server: &str) -> impl Iterator<Item = &NodeReport> {
+        let beside = self.server().map(|it| it.nodes.beside(server)).unwrap_or_default();
+        self.current_nodes().filter(move |it| it.node.is_some_and(|node| beside.contains(node)))
+    }
+
+    fn outage_finding(&self) -> Option<Finding> {
+        let why = self.outage()?;
+        if self.is_of_observers() {
+            let what = format!("the observer is not following its cluster: {why}");
+            return Some(kinds::OBSERVER_NOT_FOLLOWING.found(what));
+        }
+        if self.is_unknown() {
+            return Some(kinds::CLUSTER_UNKNOWN.found(why));
+        }
+        let finding =
+            kinds::CLUSTER_UNAVAILABLE.found(format!("the cluster is unavailable: {why}"));
+        let leader = self.server().filter(|server| !server.is_leaderless());
+        let waits = leader.and_then(|server| server.waiting_for.as_deref());
+        let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
+        Some(match self.majority_remedy().or(waits.as_deref()) {
+            Some(remedy) => finding.remedy(remedy),
+            None => finding,
+        })
+    }
+
+    fn registry_finding(&self) -> Option<Finding> {
+        let finding = match &self.found.server {
+            Err(NoServer::OnlyObservers) => return None,
+            Err(why @ NoServer::OnlyNodes) => {
+                let remedy = "specify the addresses of the servers with --server";
+                return Some(kinds::NO_SERVER.found(why.to_string()).remedy(remedy));
+            }
+            Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
+                kinds::NO_SERVER.found(format!("no server answers: {why}"))
+            }
+            Err(why) => kinds::NO_SERVER.found(format!("no server answers: {why}")),
+            Ok((_, server)) if server.is_leaderless() => leaderless(server),
+            Ok(_) => return None,
+        };
+        Some(match self.majority_remedy() {
+            Some(remedy) => finding.remedy(remedy),
+            None => finding,
+        })
+    }
+
+    /// Reports the registry members that do not vote, except on machines whose node is reported.
+    fn absent_servers(&self) -> Option<Finding> {
+        let server = self.server().filter(|server| !server.is_leaderless())?;
+        let is_absent = |member: &&RegistryMemberStatus| {
+            !member.votes && self.nodes_beside(&member.address).all(|node| node.status.is_ok())
+        };
+        let absent: Vec<_> =
+            server.servers.iter().filter(is_absent).map(|it| &*it.address).collect();
+        (!absent.is_empty()).then(|| {
+            kinds::SERVER_DOWN.found(format!(
+                "these servers do not answer, or do not vote in the registry yet: {}",
+                absent.join(", ")
+            ))
+        })
+    }
+
+    /// Reports a node that does not answer. Suggests removing it only if the cluster is available without it, and
+    /// considers it down.
+    fn silence(&self, report: &NodeReport) -> Option<Finding> {
+        let why = report.status.as_ref().err()?;
+        let name = report.name();
+        let what = format!("{name} does not answer: {why}");
+        match self.obstacle_at(&report.address) {
+            Some(Obstacle::EmptyDisk) => {
+                let what = format!("{name} is running, but has lost its registry files");
+                return Some(kinds::MACHINE_DISK_EMPTY.found(what));
+            }
+            Some(Obstacle::Rejected) => {
+                let what = format!("{name} is running, but the connection was rejected: {why}");
+                return Some(kinds::MACHINE_REJECTED.found(what));
+            }
+            None => {}
+        }
+        // The servers know all machines, and can change the membership, only while they have a leader.
+        let has_leader = self.server().is_some_and(|server| !server.is_leaderless());
+        let Some(node) = report.node else {
+            let kind = if has_leader { kinds::UNKNOWN_ADDRESS } else { kinds::MACHINE_DOWN };
+            return Some(kind.found(what));
+        };
+        let finding = (self.reach(node) == Reach::Down).then(|| kinds::MACHINE_DOWN.found(what))?;
+        let may_go = has_leader && self.outage().is_none() && self.is_heard(node) == Some(false);
+        Some(match may_go {
+            true => finding.remedy(
+                "start the machine; if it is permanently lost, use `quorate machine replace` or \
+                 `quorate machine remove`; see docs/runbooks/machine-down.md",
+            ),
+            false => finding,
+        })
+    }
+}
+
+fn leaderless(server: &ServerStatus) -> Finding {
+    let waiting = server.waiting_for.as_deref().unwrap_or_default();
+    let what = format!("the registry has no leader, and is waiting for {waiting}");
+    let finding = kinds::REGISTRY_LEADERLESS.found(what);
+    match server.servers.iter().all(|member| member.heard) {
+        true => finding.remedy("wait; if this persists, see docs/runbooks/registry-lost.md"),
+        false => finding,
+    }
+}

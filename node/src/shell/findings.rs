@@ -1,0 +1,141 @@
+//! The findings of a node or an observer about itself.
+
+use quorate_protocol::finding::{Finding, kinds};
+use quorate_protocol::metrics::BUCKETS_US;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::settings::Settings;
+
+/// The disk space that should remain free beside a full log and another checkpoint.
+const DISK_FREE_MIN: u64 = 1 << 30;
+
+/// The remedy if leases, and not keys, fill the store.
+const FEWER_LEASES: &str = "leases use most of the memory, so deleting keys will not help; find their \
+    user with `quorate status -v`, stop that client, and let its leases expire or revoke them";
+
+/// What the findings depend on, besides the status.
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    pub(super) has_caught_up: bool,
+    pub(super) disk_free_bytes: Option<u64>,
+    /// The 99th percentile of the recent log writes.
+    pub(super) log_write_us: Option<u64>,
+    /// The reason why an observer's calls do not reach the coordinator.
+    pub(super) cannot_forward: Option<String>,
+}
+
+pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec<Finding> {
+    let suspended = status.shard.filter(|_| status.is_suspended).map(|shard| {
+        let what = format!("{shard} has lost data and is suspended, so its keys are unavailable");
+        kinds::SHARD_SUSPENDED.found(what).remedy(format!(
+            "run `quorate shard resume {}`, as described in docs/runbooks/shard-lost.md",
+            shard.0
+        ))
+    });
+    let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
+    [standing(status, facts), suspended, store(status)].into_iter().chain(disk).flatten().collect()
+}
+
+/// Returns why the node cannot serve every kind of request.
+fn standing(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
+    let catching_up = |what| Some(kinds::NODE_CATCHING_UP.found(what));
+    let who = if status.role == Role::Observer { "observer" } else { "node" };
+    match status.role {
+        Role::Joining | Role::Learner => catching_up("the node is not a member of the cluster yet"),
+        _ if status.lost_data => catching_up("the node has lost data, and is catching up"),
+        _ if !facts.has_caught_up => catching_up(&format!("the {who} has not caught up yet")),
+        _ if status.is_behind => {
+            let what = format!("the {who} has no contact with an active coordinator");
+            Some(kinds::NODE_ISOLATED.found(what))
+        }
+        _ => facts.cannot_forward.as_ref().map(|why| {
+            let what = format!("the observer cannot forward writes or confirm reads: {why}");
+            kinds::OBSERVER_CANNOT_FORWARD.found(what)
+        }),
+    }
+}
+
+fn store(status: &NodeStatus) -> Option<Finding> {
+    let (bytes, max) = (status.live_bytes, status.state_bytes_max);
+    let usage =
+        format!("it uses {} MiB, and the limit is {} MiB", bytes.div_ceil(1 << 20), max >> 20);
+    let finding = match () {
+        () if status.is_full() => {
+            kinds::STORE_FULL.found(format!("the store is full, so writes are refused: {usage}"))
+        }
+        () if bytes > max / 10 * 8 => {
+            kinds::STORE_FILLING.found(format!("the store is almost full: {usage}"))
+        }
+        () => return None,
+    };
+    Some(if status.memory.leases > status.memory.keys {
+        finding.remedy(FEWER_LEASES)
+    } else {
+        finding
+    })
+}
+
+fn slow_disk(settings: &Settings, facts: &Facts) -> Option<Finding> {
+    let us = facts.log_write_us.filter(|us| us / 1_000 * 4 > settings.suspect_after_ms.0)?;
+    let or_more = if Some(&us) == BUCKETS_US.last() { " or more" } else { "" };
+    let what = format!("the disk is slow: p99 write latency is {} ms{or_more}", us / 1_000);
+    Some(kinds::DISK_SLOW.found(what))
+}
+
+fn low_disk(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Option<Finding> {
+    // An observer has no log.
+    let log_bytes_max = if status.role == Role::Observer { 0 } else { settings.log_bytes_max };
+    let wanted =
+        log_bytes_max.saturating_sub(status.log_bytes) + status.state_bytes + DISK_FREE_MIN;
+    let free = facts.disk_free_bytes.filter(|free| *free < wanted)?;
+    Some(kinds::DISK_LOW.found(format!("low disk space: {} MiB free", free >> 20)))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::ids::ShardId;
+
+    use super::*;
+
+    fn findings(change: fn(&mut NodeStatus, &mut Facts)) -> Vec<Finding> {
+        let mut status =
+            NodeStatus { role: Role::Member, state_bytes_max: 1_000, ..NodeStatus::default() };
+        let mut facts = Facts { has_caught_up: true, ..Facts::default() };
+        change(&mut status, &mut facts);
+        of(&status, &Settings::default(), &facts)
+    }
+
+    #[test]
+    fn each_problem_has_one_finding() {
+        type Change = fn(&mut NodeStatus, &mut Facts);
+        let table: [(Change, &str); 12] = [
+            (
+                |_, facts| {
+                    (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000))
+                },
+                "",
+            ),
+            (|it, _| it.role = Role::TakingOver, ""),
+            (|it, _| (it.role, it.is_behind) = (Role::Learner, true), "node_catching_up"),
+            (|it, _| it.lost_data = true, "node_catching_up"),
+            (|_, facts| facts.has_caught_up = false, "node_catching_up"),
+            (|it, _| it.is_behind = true, "node_isolated"),
+            (|_, facts| facts.cannot_forward = Some(String::new()), "observer_cannot_forward"),
+            (|it, _| (it.shard, it.is_suspended) = (Some(ShardId(2)), true), "shard_suspended"),
+            (|it, _| it.live_bytes = 801, "store_filling"),
+            (|it, _| it.live_bytes = 1_001, "store_full"),
+            (|_, facts| facts.log_write_us = Some(1_000_000), "disk_slow"),
+            (|_, facts| facts.disk_free_bytes = Some(1 << 30), "disk_low"),
+        ];
+        for (change, wanted) in table {
+            assert_eq!(String::from_iter(findings(change).into_iter().map(|it| it.code)), wanted);
+        }
+    }
+
+    #[test]
+    fn the_remedy_for_a_full_store_names_what_fills_it() {
+        let keys = findings(|it, _| (it.live_bytes, it.memory.keys) = (2_000, 2_000));
+        assert!(keys[0].remedy.starts_with("delete keys"));
+        let leases = findings(|it, _| (it.live_bytes, it.memory.leases) = (2_000, 2_000));
+        assert_eq!(leases[0].remedy, FEWER_LEASES);
+    }
+}
