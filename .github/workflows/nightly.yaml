@@ -22,7 +22,7 @@ jobs:
       matrix:
         parts:
           - spec seeds mutants
-          - power releases costs
+          - power releases costs attacks
           - watches comparison sites shards api
           - network upgrade boot floating
           - clients devices
