@@ -19,6 +19,9 @@ use quorate_protocol::units::{self, SIZES};
 
 use crate::{AdminError, Progress, shards, users};
 
+/// A setting that backups of release 1.x have, and this release does not.
+const REMOVED_SETTING: &str = "client_rate";
+
 /// The settings that cause keys to be rejected if they are too low.
 const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", "value_bytes_max"];
 
@@ -107,6 +110,9 @@ impl<'a> Setup<'a> {
             let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
             let now = Operator::new(&shard).settings(self.timeout).await.map_err(&failed)?;
             for (name, value) in steps(now.clone(), &self.wanted.settings) {
+                if name == REMOVED_SETTING {
+                    continue;
+                }
                 Operator::new(&shard)
                     .set_setting(name, value, self.timeout)
                     .await

@@ -28,7 +28,7 @@ use quorate_transport::sync::Mutex;
 use crate::passwords::{self, ParsedToken};
 use crate::ticket::{Caller, Credentials, Ticket};
 
-/// The maximum number of cached callers. When the cache is full, it is cleared.
+/// The maximum number of cached callers.
 const KNOWN_MAX: usize = 1 << 12;
 
 /// The time after which a cached caller is checked with the store again.
@@ -57,7 +57,8 @@ impl From<Error> for LoginError {
 enum CacheKey {
     Certificate(Principal),
     Token(String),
-    Password(Source, String),
+    /// The fields are the source, the user's name, and the lease that is renewed.
+    Password(Source, String, Option<String>),
 }
 
 #[derive(Debug)]
@@ -100,15 +101,20 @@ impl Logins {
         (bytes, urgency): (usize, Urgency),
     ) -> Option<Arrival> {
         let known = self.find(visitor, &credentials);
-        let charge = |account| Ticket::charge(visitor, account, bytes, urgency);
-        let ticket = match known.as_ref().and_then(|it| charge(it.caller.account.clone())) {
-            Some(ticket) => ticket,
+        let charge =
+            |account: Arc<Account>| account.admit(bytes, urgency).map(|held| (account, held));
+        let charge = match known.as_ref().and_then(|it| charge(it.caller.account.clone())) {
+            Some(charge) => charge,
             // While access control is off, all clients are one caller. Its other requests must not fail a health check.
             None if known.is_none() || urgency == Urgency::Urgent => {
-                charge(source_account(visitor))?
+                let account = source_account(visitor);
+                let held =
+                    account.admit(bytes, urgency).or_else(|| visitor.spare.try_hold(bytes))?;
+                (account, held)
             }
             None => return None,
         };
+        let ticket = Ticket::new(visitor, charge, urgency);
         Some(Arrival { ticket, credentials, known })
     }
 
@@ -157,16 +163,39 @@ impl Logins {
 
     fn find(&self, visitor: &Visitor, credentials: &Credentials) -> Option<Arc<Known>> {
         let key = cache_key(visitor, credentials);
+        if let Some(known) = self.find_under(&key, credentials) {
+            return Some(known);
+        }
+        let CacheKey::Password(source, name, Some(_)) = &key else { return None };
+        let known =
+            self.find_under(&CacheKey::Password(*source, name.clone(), None), credentials)?;
+        self.remember(key, known.clone());
+        Some(known)
+    }
+
+    fn find_under(&self, key: &CacheKey, credentials: &Credentials) -> Option<Arc<Known>> {
         let mut all = self.known.lock();
-        let known = all.get(&key)?;
+        let known = all.get(key)?;
         if let Credentials::Password { password, .. } = credentials
             && known.password.as_ref() != Some(password)
         {
             // Otherwise the cache would let an attacker test passwords without the cost of hashing them.
-            all.remove(&key);
+            all.remove(key);
             return None;
         }
         (!known.caller.login_time_left().is_zero()).then(|| known.clone())
+    }
+
+    fn remember(&self, key: CacheKey, known: Arc<Known>) {
+        let mut all = self.known.lock();
+        if all.len() >= KNOWN_MAX {
+            // A user who fills the cache loses only its own entries.
+            all.retain(|_, it| !Arc::ptr_eq(&it.caller.account, &known.caller.account));
+            if all.len() > KNOWN_MAX / 4 * 3 {
+                all.clear();
+            }
+        }
+        all.insert(key, known);
     }
 
     async fn still_holds(&self, known: &Known, arrival: &Arrival) -> bool {
@@ -199,7 +228,7 @@ impl Logins {
                     return Err(LoginError::InvalidToken);
                 }
             },
-            Credentials::Password { name, password } => {
+            Credentials::Password { name, password, .. } => {
                 return self.authenticate_password(arrival, name, password).await;
             }
         };
@@ -245,11 +274,7 @@ impl Logins {
             Credentials::Certificate | Credentials::Token(_) => None,
         };
         let known = Known { caller: caller.clone(), password, checked_ms: now_ms().into() };
-        let mut all = self.known.lock();
-        if all.len() >= KNOWN_MAX {
-            all.clear();
-        }
-        all.insert(cache_key(visitor, &arrival.credentials), Arc::new(known));
+        self.remember(cache_key(visitor, &arrival.credentials), Arc::new(known));
         Ok(caller)
     }
 
@@ -321,8 +346,8 @@ fn cache_key(visitor: &Visitor, credentials: &Credentials) -> CacheKey {
     match credentials {
         Credentials::Certificate => CacheKey::Certificate(visitor.principal.clone()),
         Credentials::Token(token) => CacheKey::Token(token.clone()),
-        Credentials::Password { name, .. } => {
-            CacheKey::Password(Source::of(visitor.origin.ip()), name.clone())
+        Credentials::Password { name, lease, .. } => {
+            CacheKey::Password(Source::of(visitor.origin.ip()), name.clone(), lease.clone())
         }
     }
 }

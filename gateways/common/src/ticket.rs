@@ -33,6 +33,9 @@ pub enum Credentials {
     Password {
         name: String,
         password: String,
+        /// The lease that the request renews. Its login is cached separately, so that somebody who guesses the user's
+        /// password, and does not know the lease, cannot delay the renewal.
+        lease: Option<String>,
     },
 }
 
@@ -44,9 +47,10 @@ impl Credentials {
     }
 
     #[must_use]
-    pub fn password(name: &str, password: &str) -> Self {
+    pub fn password(name: &str, password: &str, lease: Option<&str>) -> Self {
         let name = truncated(name, NAME_BYTES_MAX + 4);
-        Self::Password { name, password: truncated(password, PASSWORD_BYTES_MAX) }
+        let lease = lease.map(|id| truncated(id, NAME_BYTES_MAX));
+        Self::Password { name, password: truncated(password, PASSWORD_BYTES_MAX), lease }
     }
 
     pub(crate) fn means(&self) -> &'static str {
@@ -144,16 +148,14 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    pub(crate) fn charge(
+    pub(crate) fn new(
         visitor: &Arc<Visitor>,
-        account: Arc<Account>,
-        head_bytes: usize,
+        charge: (Arc<Account>, Held),
         urgency: Urgency,
-    ) -> Option<Arc<Self>> {
-        let held = account.admit(head_bytes, urgency)?;
+    ) -> Arc<Self> {
         visitor.slot.begin_requests(1);
-        let charge = Mutex::new((account, held));
-        Some(Arc::new(Self { visitor: visitor.clone(), urgency, head_bytes, charge }))
+        let head_bytes = charge.1.amount();
+        Arc::new(Self { visitor: visitor.clone(), urgency, head_bytes, charge: Mutex::new(charge) })
     }
 
     /// Charges the request to another account. Returns `false` if that account has no room.

@@ -64,7 +64,12 @@ impl Frames {
                 }
                 if rest.len() >= length {
                     self.bytes.advance(PREFIX_BYTES);
-                    return Ok(Some(self.bytes.split_to(length).freeze()));
+                    let message = self.bytes.split_to(length).freeze();
+                    // A short rest would keep the whole buffer alive, but is charged only for its length.
+                    if self.bytes.len() < length {
+                        self.bytes = self.bytes[..].into();
+                    }
+                    return Ok(Some(message));
                 }
             }
             if !self.read().await? {

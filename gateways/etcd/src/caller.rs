@@ -6,9 +6,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_gateway::{Caller, Feed, Logins, Ticket};
+use quorate_protocol::access::Name;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::admission::audit::{self, Origin};
 use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::GATEWAY_REQUEST_BYTES;
+use quorate_transport::admission::turns::Turns;
 use quorate_transport::sync::Mutex;
 use quorate_transport::{KnownCluster, OwnNode};
 use tokio::time::timeout;
@@ -32,6 +35,8 @@ pub(crate) struct Machine {
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
     pub(crate) logins: Logins,
+    /// The users' turns for converting long responses to JSON.
+    pub(crate) conversions: Turns<Option<Name>>,
     /// The gateway itself, with a machine's permissions.
     pub(crate) gateway: Arc<Caller>,
 }
@@ -88,6 +93,16 @@ impl Deref for EtcdCaller {
 }
 
 impl EtcdCaller {
+    /// Waits until a response of this size may be converted to JSON. Otherwise the gateway's thread would convert all long
+    /// responses that are ready before it served any other request.
+    pub(crate) async fn wait_to_convert(&self, bytes: usize) {
+        if bytes > GATEWAY_REQUEST_BYTES {
+            let _held = self.account.responses.hold(bytes);
+            let _turn = self.machine.conversions.take(self.who.account()).await;
+            tokio::task::yield_now().await;
+        }
+    }
+
     pub(crate) fn new(
         caller: Arc<Caller>,
         machine: Arc<Machine>,

@@ -119,6 +119,7 @@ pub async fn serve(
     let feed = Feed::new(client.clone());
     let hosts = Hosts { names: hosts, is_loopback: at.ip().is_loopback(), has_tls: tls.is_some() };
     let machine = Arc::new(Machine {
+        conversions: Turns::new(1, 1),
         cluster,
         logins: Logins::new(client.clone(), node.clone()),
         gateway: Caller::machine(&client),

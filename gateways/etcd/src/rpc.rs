@@ -149,7 +149,11 @@ impl Call {
                         Ok(encoding.many(in_turn(pieces, caller.account.clone())))
                     }
                     (response, _) => {
-                        Ok(encoding.one(encoding.encode(whole(response, &caller).await?)?))
+                        let response = whole(response, &caller).await?;
+                        if encoding.json().is_some() {
+                            caller.wait_to_convert(response.len()).await;
+                        }
+                        Ok(encoding.one(encoding.encode(response)?))
                     }
                 }
             };
@@ -211,7 +215,7 @@ impl Call {
                 Err(status) => return encoding.error_response(&status),
             };
             let (sender, mut rest) = mpsc::channel(PIECES_QUEUED_MAX);
-            let replies = Replies::new(sender.clone(), encoding.clone(), caller.account.clone());
+            let replies = Replies::new(sender.clone(), encoding.clone(), caller.clone());
             tokio::spawn(async move {
                 let (requests, reading) = Requests::new(frames);
                 let ended = tokio::select! {

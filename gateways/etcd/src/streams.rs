@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_transport::admission::account::Account;
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::limits::limits;
 use tokio::sync::mpsc;
 
 use crate::body::{Frames, decode};
+use crate::caller::EtcdCaller;
 use crate::frame::{MESSAGE_BYTES_MAX, frame};
 use crate::response::Encoding;
 use crate::status::{Code, Status};
@@ -79,7 +79,7 @@ pub(crate) type Piece = Result<(Bytes, Held), Status>;
 pub(crate) struct Replies<Resp> {
     sender: mpsc::Sender<Piece>,
     encoding: Encoding,
-    account: Arc<Account>,
+    caller: Arc<EtcdCaller>,
     of: PhantomData<fn(Resp)>,
 }
 
@@ -87,9 +87,9 @@ impl<Resp: Message> Replies<Resp> {
     pub(crate) fn new(
         sender: mpsc::Sender<Piece>,
         encoding: Encoding,
-        account: Arc<Account>,
+        caller: Arc<EtcdCaller>,
     ) -> Self {
-        Self { sender, encoding, account, of: PhantomData }
+        Self { sender, encoding, caller, of: PhantomData }
     }
 
     /// Queues a response. Waits while the queue is full.
@@ -110,8 +110,11 @@ impl<Resp: Message> Replies<Resp> {
 
     /// Queues responses that are encoded already, each with its prefix.
     pub(crate) async fn send_frames(&self, frames: Bytes) -> Result<(), Status> {
+        if !self.takes_parts() {
+            self.caller.wait_to_convert(frames.len()).await;
+        }
         let piece = self.encoding.stream_messages(frames);
-        let held = self.account.responses.hold(piece.len());
+        let held = self.caller.account.responses.hold(piece.len());
         let sent = self.sender.send(Ok((piece, held))).await;
         sent.map_err(|_| Status::new(Code::Unavailable, "the client has disconnected"))
     }

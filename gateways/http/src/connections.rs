@@ -29,8 +29,12 @@ use crate::{guard, health};
 /// The maximum size of a request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// The maximum number of requests in flight on one connection.
-const STREAMS_MAX: u32 = 32;
+/// The maximum number of requests in flight on one connection. A proxy may send this many before it has learned the
+/// limit, and cannot repeat a write that is refused for that reason.
+const STREAMS_MAX: u32 = 100;
+
+/// The window of a connection. One stream whose body is unread must not stop the uploads of the others.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * HTTP_WINDOW_BYTES as u32;
 
 struct Http {
     gateway: Arc<Gateway>,
@@ -58,13 +62,11 @@ impl Protocol for Http {
 
     fn configure(server: &mut auto::Builder<Executor>) {
         server.http1().max_buf_size(HEAD_BYTES_MAX);
-        // The window of the connection has room for all its streams. Otherwise the unread body of a request that waits
-        // for its password check would stop the uploads of the others.
         server
             .http2()
             .max_concurrent_streams(STREAMS_MAX)
             .initial_stream_window_size(HTTP_WINDOW_BYTES as u32)
-            .initial_connection_window_size(2 * STREAMS_MAX * HTTP_WINDOW_BYTES as u32);
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     }
 
     fn logins(&self) -> &Logins {
@@ -73,14 +75,14 @@ impl Protocol for Http {
 
     fn describe(request: &Request<Incoming>) -> Head {
         let path = request.uri().path();
-        let is_renewal = path.starts_with("/v1/leases/") && path.ends_with("/renew");
-        let is_urgent = is_renewal || health::is_probe(path);
+        let renewed = path.strip_prefix("/v1/leases/").and_then(|it| it.strip_suffix("/renew"));
+        let is_urgent = renewed.is_some() || health::is_probe(path);
         let body_bytes = request.body().size_hint().upper().unwrap_or(u64::MAX);
         let body_bytes = if request.body().is_end_stream() { 0 } else { body_bytes };
         let header = request.headers().get(AUTHORIZATION);
         Head {
             credentials: header.map_or(Credentials::Certificate, |it| {
-                credentials(it.to_str().unwrap_or_default())
+                credentials(it.to_str().unwrap_or_default(), renewed)
             }),
             urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },
             // A request here uses about twice the memory of a gRPC call.
@@ -104,7 +106,7 @@ impl Protocol for Http {
 }
 
 /// Parses an `Authorization` header. A malformed header is a wrong password.
-fn credentials(header: &str) -> Credentials {
+fn credentials(header: &str, renewed: Option<&str>) -> Credentials {
     let (scheme, rest) = header.split_once(' ').unwrap_or_default();
     if scheme.eq_ignore_ascii_case("Bearer") {
         return Credentials::token(rest.trim());
@@ -112,5 +114,5 @@ fn credentials(header: &str) -> Credentials {
     let bytes = BASE64.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("Basic"));
     let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
     let (name, password) = text.split_once(':').unwrap_or_default();
-    Credentials::password(name, password)
+    Credentials::password(name, password, renewed)
 }

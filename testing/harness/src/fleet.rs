@@ -117,6 +117,7 @@ impl Fleet {
             status["serves"] == true
                 && members == machines
                 && status["may_lose"] == (machines - 1) / 2
+                && !crate::program::has_finding(&status, "node_catching_up")
         });
     }
 

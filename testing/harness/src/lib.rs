@@ -42,6 +42,7 @@ pub mod ask;
 pub mod attacks;
 pub mod browser;
 pub mod linear;
+mod findings;
 mod metrics;
 pub mod mqtt_client;
 mod outside;
@@ -55,14 +56,15 @@ use quorate_client::{Client, ConnectError, DEFAULT_TIMEOUT, REFUSALS_TIMEOUT};
 
 pub use daemon::Daemon;
 pub use detached::{Detached, pids, runtime};
+pub use findings::assert_unready_everywhere;
 pub use fleet::Fleet;
 pub use metrics::assert_frozen_metrics;
 pub use outside::Outside;
 pub use ports::{free_address, free_pair, free_pairs, hold_default_ports};
 pub use process::{Process, assert_exit, exit_of, is_alive, read_log, rss_anon_bytes, tail};
 pub use program::{
-    assert_unready_everywhere, executable, has_finding, problems_of_cluster, program, quorate,
-    quorate_command, run_ok, run_script, stderr, stdout, succeeds,
+    executable, has_finding, problems_of_cluster, program, quorate, quorate_command, run_ok,
+    run_script, stderr, stdout, succeeds,
 };
 pub use small_disk::SmallDisk;
 pub use unchanged::leaves_alone;

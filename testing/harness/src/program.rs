@@ -80,20 +80,6 @@ pub fn has_finding(status: &serde_json::Value, code: &str) -> bool {
     status["findings"].as_array().is_some_and(|all| all.iter().any(|it| it["code"] == code))
 }
 
-/// Checks that every front end reports a finding that makes the machine with the HTTP port `http` unready.
-pub fn assert_unready_everywhere(fleet: &crate::Fleet, http: &str, code: &str) {
-    let tag = format!("[{code}]");
-    for command in ["status", "doctor"] {
-        let output = fleet.run(&[command]);
-        assert!(stdout(&output).contains(&tag) && !output.status.success(), "{output:?}");
-    }
-    let get = |path| crate::attacks::web::get(http, path, "");
-    let (status, text) = get("/readyz");
-    assert!(status == 503 && text.contains(&tag), "{text}");
-    assert!(get("/api/cluster").1.contains(&format!("\"code\":\"{code}\"")));
-    assert!(get("/metrics").1.contains(&format!("quorate_finding{{code=\"{code}\"")));
-}
-
 pub fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }

@@ -18,7 +18,6 @@
 #![allow(clippy::unwrap_used, reason = "the benchmark panics at the first error")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the benchmark prints its results")]
 
-mod http2;
 mod target;
 mod neighbour;
 mod ports;
@@ -33,13 +32,13 @@ use quorate_admin::Operator;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command, Delete, Operation, Range, Txn};
 use quorate_client::{Client, LeaseId};
+use quorate_harness::attacks::http2::{Api, Outcome};
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 
-use self::http2::{Api, Outcome};
 use self::store::{LARGE_LEASE, fill};
 use self::target::{Cluster, Port, Target};
 
@@ -142,7 +141,9 @@ impl Bench<'_> {
         let mut attacks = Vec::new();
         for (_, ports, attack) in ports::ATTACKS {
             for port in ports.iter().filter(|it| !matches!(it, Port::Caddy(_))) {
-                attacks.push((attack, self.cluster.target(*port, self.root).await));
+                // Bob's account is too small here for uploads on two ports, so Carol makes them.
+                let target = self.cluster.target(*port, self.root).await;
+                attacks.push((attack, Target { bob_token: target.carol_token.clone(), ..target }));
             }
         }
         let target = self.cluster.target(Port::Direct(Api::Http), self.root).await;
@@ -166,7 +167,17 @@ impl Bench<'_> {
         let mut breach = None;
         let attacking = async {
             let attacker = std::thread::spawn(move || {
-                let all = try_join_all(attacks.into_iter().map(|(run, target)| run(target)));
+                // Simultaneous attacks from one address evict each other's connections. They then start again.
+                let restarts = attacks.len() > 1;
+                let all = try_join_all(attacks.into_iter().map(async |(run, target)| {
+                    loop {
+                        let ended = run(target.clone()).await;
+                        if !restarts {
+                            return ended;
+                        }
+                        sleep(Duration::from_millis(200)).await;
+                    }
+                }));
                 runtime().block_on(async { timeout(Duration::from_secs(seconds), all).await }).ok()
             });
             while !attacker.is_finished() {

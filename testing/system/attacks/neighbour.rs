@@ -1,6 +1,7 @@
 //! Bob, the well-behaved user. He uses the attacked port, or the node's port if he cannot hold a lock through it.
 
 use std::cell::{Cell, RefCell};
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -8,6 +9,7 @@ use futures::stream::FuturesUnordered;
 use quorate_client::router::command::{Command, Operation, Put, Txn};
 use quorate_client::router::{ChangeOptions, Leases};
 use quorate_client::{Client, LeaseId};
+use quorate_harness::attacks::http2::{FRIEND, Http2, Outcome, connect};
 use quorate_harness::attacks::machine::PASSWORD;
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -17,12 +19,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::{interval, sleep, timeout};
 
-use crate::http2::{FRIEND, Http2, Outcome, connect};
 use crate::ports::mqtt_connect;
 use crate::target::{Port, Target};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const LOCK_TTL: Duration = Duration::from_secs(3);
+
+/// The address of the distant client. Some attackers share the address of Bob's other programs.
+const DISTANT: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 
 /// The time for which a distant client's connection stays silent: two round trips of 200 ms.
 const DISTANT_DELAY: Duration = Duration::from_millis(400);
@@ -123,7 +127,7 @@ async fn arrive_from_afar(target: &Target) -> Outcome<()> {
     let address = near.local_addr()?.to_string();
     let network = async {
         let (mut client, _) = near.accept().await?;
-        let mut machine = connect(&target.address, FRIEND).await?;
+        let mut machine = connect(&target.address, DISTANT).await?;
         sleep(DISTANT_DELAY).await;
         let _ = tokio::io::copy_bidirectional(&mut client, &mut machine).await;
         drop(client);

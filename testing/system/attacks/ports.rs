@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{join_all, try_join_all};
 use quorate_client::router::Login;
+use quorate_harness::attacks::http2::{Api, Ask, FOE, Http2, Outcome, connect, next_piece};
 use quorate_harness::attacks::web;
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -15,7 +16,6 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use crate::http2::{Api, FOE, Http2, Outcome, connect, next_piece};
 use crate::target::{Port, Target};
 use crate::{Attack, flood};
 
@@ -48,7 +48,7 @@ async fn parallel_uploads(target: Target) -> Outcome<()> {
     let connection = Http2::open(&target.address, FOE).await?;
     let upload = target.api().write(&target.bob_token, "app/upload", &[b'x'; 100_000]);
     loop {
-        let uploads = try_join_all((0..32).map(|_| connection.succeed(upload.clone())));
+        let uploads = try_join_all((0..32).map(|_| connection.call(upload.clone())));
         timeout(SHORT_TIMEOUT, uploads).await??;
         sleep(Duration::from_millis(500)).await;
     }
@@ -202,10 +202,7 @@ async fn old_counts(target: Target) -> Outcome<()> {
         "count_only": true,
         "revision": revision.0,
     });
-    let count = crate::http2::Ask {
-        body: range.to_string().into(),
-        ..Api::Etcd.read(&target.carol_token, "")
-    };
+    let count = Ask { body: range.to_string().into(), ..Api::Etcd.read(&target.carol_token, "") };
     let connection = Http2::open(&target.address, FOE).await?;
     flood(16, async |_| drop(connection.call(count.clone()).await)).await
 }

@@ -10,6 +10,7 @@ use quorate_client::router::command::{Delete, Operation, Put, USER_KEYS_MAX};
 use quorate_client::router::{ChangeOptions, Leases, ReadOptions};
 use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
+use quorate_harness::attacks::http2::{Api, FOE, Outcome, connect};
 use quorate_harness::attacks::web;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClientId;
@@ -20,7 +21,6 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::http2::{Api, FOE, Outcome, connect};
 use crate::target::{Port, Target};
 use crate::{Attack, flood};
 

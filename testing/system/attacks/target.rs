@@ -5,12 +5,11 @@ use std::process::Command;
 use quorate_admin::Operator;
 use quorate_client::Client;
 use quorate_client::router::Credentials;
+use quorate_harness::attacks::http2::Api;
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, succeeds, wait_until};
 use quorate_protocol::rpc::kv::Role;
-
-use crate::http2::Api;
 
 /// A port of the attacked machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,8 +160,9 @@ fn docker_run(name: &str, options: &str, machine: &Machine) -> Vec<String> {
     let import = format!("tar --create --files-from /dev/null | docker import - {name}");
     succeeds(Command::new("sh").args(["-c", &import]));
     let dir = machine.path("").display().to_string();
-    let mut words =
-        format!("docker run --rm --name {name} --network host {options} --workdir {dir}");
+    let mut words = format!(
+        "docker run --rm --interactive --name {name} --network host {options} --workdir {dir}"
+    );
     words += " --ulimit nofile=20000";
     for path in ["/usr", "/lib", "/lib64", &dir, quorate_harness::program()] {
         words += &format!(" --volume {path}:{path}");

@@ -77,7 +77,11 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
         }
     }
     load.finish();
-    assert!(parties.log(1).lines().count() < 10, "a liar must not fill the log");
+    assert!(
+        parties.log(1).lines().count() < 10,
+        "a liar must not fill the log: {}",
+        parties.log(1)
+    );
     parties.exits(7, "status", "there is proof that it has signed two");
     parties.exits(7, "audit", "proof against n2");
     let replace = format!("replace 2 {} --force", parties.keygen(5));

@@ -1,14 +1,17 @@
 //! The audit log: logins, refusals, and changes by administrators. Every entry has the client's address and certificate.
 //!
 //! Logins and refusals are rate limited, because otherwise any client could fill the disk. Lines beyond an allowance are
-//! dropped, and the next line that is written reports how many.
+//! dropped, and the next line that is written reports how many. Each user and each source address also has a few lines of
+//! its own, so that a flood from others does not hide it.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{AUDIT, Principal, Serial};
 
+use super::owner::{Owner, Source};
 use crate::sync::Mutex;
 
 /// The number of lines that may be written in a burst, and the interval between further lines.
@@ -18,7 +21,12 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum length of a line. Longer lines are truncated.
 const LINE_CHARS_MAX: usize = 400;
 
-/// Each kind of entry has its own allowance, so that a flood of one kind does not hide the others.
+/// The same for the lines of one owner, and the maximum number of owners that have such lines at a time.
+const OWN_BURST: u32 = 10;
+const OWN_INTERVAL: Duration = Duration::from_secs(10);
+const OWNERS_MAX: usize = 256;
+
+/// Each kind of entry has its own allowances, so that a flood of one kind does not hide the others.
 static ANONYMOUS_REFUSALS: Mutex<LogAllowance> = Mutex::new(LogAllowance::FULL);
 static USER_REFUSALS: Mutex<LogAllowance> = Mutex::new(LogAllowance::FULL);
 static LOGINS: Mutex<LogAllowance> = Mutex::new(LogAllowance::FULL);
@@ -63,7 +71,7 @@ impl Display for Origin {
 /// Logs that `who` was refused something.
 pub fn refusal(from: &Origin, who: &Principal, what: impl Display) {
     let allowance = if who.name().is_some() { &USER_REFUSALS } else { &ANONYMOUS_REFUSALS };
-    let Some((line, left_out)) = line(allowance, &what) else { return };
+    let Some((line, left_out)) = line(allowance, (from, who), &what) else { return };
     let certificate = from.certificate_text();
     tracing::warn!(target: AUDIT, address = %from, %certificate, left_out, "{line}");
 }
@@ -73,7 +81,7 @@ pub fn login(from: &Origin, who: &Principal, what: impl Display) {
     if !matches!(who, Principal::User(_) | Principal::Observer) {
         return;
     }
-    let Some((line, left_out)) = line(&LOGINS, &what) else { return };
+    let Some((line, left_out)) = line(&LOGINS, (from, who), &what) else { return };
     let certificate = from.certificate_text();
     tracing::info!(target: AUDIT, address = %from, %certificate, left_out, "{who} {line}");
 }
@@ -85,32 +93,54 @@ pub fn change(from: &Origin, who: &Principal, event: &str, what: &str) {
 }
 
 /// Returns the line to write and the number of lines dropped before it, or `None` if this line must be dropped too.
-fn line(allowance: &Mutex<LogAllowance>, what: &dyn Display) -> Option<(String, Option<u64>)> {
-    let left_out = allowance.lock().take(Instant::now())?;
+fn line(
+    allowance: &Mutex<LogAllowance>,
+    (from, who): (&Origin, &Principal),
+    what: &dyn Display,
+) -> Option<(String, Option<u64>)> {
+    let owner = Owner::of(who, Source::of(from.ip()));
+    let left_out = allowance.lock().take(owner, Instant::now())?;
     let line = what.to_string().chars().take(LINE_CHARS_MAX).collect();
     Some((line, (left_out > 0).then_some(left_out)))
 }
 
 struct LogAllowance {
-    /// The time at which the allowance will be fully replenished.
+    /// The time at which the shared allowance will be fully replenished.
     full_at: Option<Instant>,
+    /// The same for each owner that has used its own allowance.
+    own_full_at: BTreeMap<Owner, Instant>,
     left_out: u64,
 }
 
 impl LogAllowance {
-    const FULL: Self = Self { full_at: None, left_out: 0 };
+    const FULL: Self = Self { full_at: None, own_full_at: BTreeMap::new(), left_out: 0 };
 
     /// Takes one line from the allowance. Returns the number of lines dropped before this one, or `None` if this line
     /// must be dropped too.
-    fn take(&mut self, now: Instant) -> Option<u64> {
-        let full_at = self.full_at.map_or(now, |at| at.max(now));
-        if full_at >= now + INTERVAL * BURST {
-            self.left_out += 1;
-            return None;
+    fn take(&mut self, owner: Owner, now: Instant) -> Option<u64> {
+        if spend(self.full_at.get_or_insert(now), (BURST, INTERVAL), now)
+            || self.spend_own(owner, now)
+        {
+            return Some(std::mem::take(&mut self.left_out));
         }
-        self.full_at = Some(full_at + INTERVAL);
-        Some(std::mem::take(&mut self.left_out))
+        self.left_out += 1;
+        None
     }
+
+    fn spend_own(&mut self, owner: Owner, now: Instant) -> bool {
+        self.own_full_at.retain(|_, full_at| *full_at > now);
+        let has_room = self.own_full_at.len() < OWNERS_MAX || self.own_full_at.contains_key(&owner);
+        has_room
+            && spend(self.own_full_at.entry(owner).or_insert(now), (OWN_BURST, OWN_INTERVAL), now)
+    }
+}
+
+fn spend(full_at: &mut Instant, (burst, interval): (u32, Duration), now: Instant) -> bool {
+    let is_left = *full_at < now + interval * burst;
+    if is_left {
+        *full_at = now.max(*full_at) + interval;
+    }
+    is_left
 }
 
 #[cfg(test)]
@@ -118,12 +148,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_beyond_the_allowance_are_counted() {
+    fn lines_beyond_the_allowance_are_counted_and_hide_no_other_address() {
+        let [flood, other] = [1, 2].map(|it| Owner::Source(Source::of([10, 0, 0, it].into())));
         let mut allowance = LogAllowance::FULL;
         let now = Instant::now();
-        let written = (0..BURST + 70).filter_map(|_| allowance.take(now)).count();
-        assert_eq!(written, BURST as usize);
-        assert_eq!(allowance.take(now + INTERVAL), Some(70));
-        assert_eq!(allowance.take(now + INTERVAL), None);
+        let written =
+            (0..BURST + OWN_BURST + 70).filter_map(|_| allowance.take(flood.clone(), now));
+        assert_eq!(written.count(), (BURST + OWN_BURST) as usize);
+        assert_eq!(allowance.take(other, now), Some(70));
+        assert_eq!(allowance.take(flood.clone(), now), None);
+        assert_eq!(allowance.take(flood, now + INTERVAL), Some(1));
     }
 }

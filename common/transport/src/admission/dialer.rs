@@ -1,4 +1,4 @@
-//! The resources of one connection to a server, a node, an observer or a ledger machine.
+//! The resources of one connection to a port that speaks Quorate's own protocol.
 //!
 //! These ports do not refuse a request that has no room. They stop reading, which makes the dialer wait. Each
 //! connection's budgets are parts of its account's, so one greedy or frozen program leaves room for the others.

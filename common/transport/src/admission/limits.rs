@@ -56,9 +56,6 @@ pub const HTTP_WINDOW_BYTES: usize = 64 << 10;
 /// The charge for a refusal that its client has not read yet.
 pub const REFUSAL_BYTES: usize = 2 << 10;
 
-/// The most input that a gateway reads from one connection before it serves the others.
-pub const READ_TURN_BYTES: usize = 16 << 10;
-
 /// The most unsent output that the kernel holds for one connection. Data in flight does not count.
 pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
@@ -87,13 +84,15 @@ pub struct Limits {
     pub call_bytes: usize,
     /// The maximum number of password checks for the HTTP and etcd ports that wait on behalf of one source address.
     pub source_logins: usize,
-    /// The port of a server, a node, an observer or a ledger machine.
+    /// A port that speaks Quorate's own protocol, such as that of a server or a node.
     pub native: PortLimits,
     pub http: PortLimits,
     pub etcd: PortLimits,
     /// The most that a client can send on one connection to the etcd port before it is read.
     pub etcd_window_bytes: u32,
-    /// An MQTT port, if the process can open enough files.
+    /// The most input that a gateway reads from one connection before it serves the others.
+    pub read_turn_bytes: usize,
+    /// A port for devices, if the process can open enough files.
     pub devices: PortLimits,
     /// The most memory for messages that wait for connected devices.
     pub device_queue_bytes: usize,
@@ -154,6 +153,7 @@ impl Limits {
             http: PortLimits::new(handshakes, scaled(1_024, 1_024)),
             etcd: PortLimits::new(handshakes, scaled(2_048, 1_024)),
             etcd_window_bytes: scaled(MIB, 2_048) as u32,
+            read_turn_bytes: scaled(16 << 10, 1_024),
             devices: PortLimits {
                 // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
                 grace: Duration::from_secs(5),
@@ -193,8 +193,11 @@ mod tests {
             // Password guesses through a proxy leave handshakes for the proxy's other clients.
             assert!(limits.source_logins < limits.http.handshakes.min(limits.etcd.handshakes));
             // One turn of reading a connection does not make it hold more refusals than it may.
-            let requests_per_turn = READ_TURN_BYTES / 32;
+            let requests_per_turn = limits.read_turn_bytes / 32;
             assert!(requests_per_turn * REFUSAL_BYTES <= limits.reserve_bytes / 2, "{limits:?}");
+            // HTTP/2 closes a connection whose unread frames, at 256 bytes each, exceed half of its window. The lease
+            // renewals of one turn must fit.
+            assert!(limits.read_turn_bytes / 16 * 256 <= limits.etcd_window_bytes as usize / 2);
         }
     }
 }

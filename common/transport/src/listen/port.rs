@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::admission::audit::{self, Origin};
+use crate::admission::budget::Budget;
 use crate::admission::limits::PortLimits;
 use crate::admission::owner::Source;
 use crate::admission::table::{Slot, Table};
@@ -146,7 +147,16 @@ impl Port {
                     let serving = match securing.await {
                         Ok(Secured { socket, principal, issuer }) => {
                             let origin = Origin { certificate: certificate_of(&socket), ..origin };
-                            serve(socket, Arc::new(Visitor { principal, issuer, origin, slot }))
+                            serve(
+                                socket,
+                                Arc::new(Visitor {
+                                    principal,
+                                    issuer,
+                                    origin,
+                                    slot,
+                                    spare: Arc::new(Budget::new(1)),
+                                }),
+                            )
                         }
                         // A refusal is already in the audit log.
                         Err(_) => return,
@@ -195,6 +205,8 @@ pub struct Visitor {
     pub origin: Origin,
     /// The connection counts as a handshake until the gateway calls [`Slot::log_in`].
     pub slot: Slot,
+    /// Room for one request whose source address has none. So no flood refuses a health check or a first login.
+    pub spare: Arc<Budget>,
 }
 
 /// Serves each connection of another protocol in its own task.

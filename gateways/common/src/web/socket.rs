@@ -4,7 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use quorate_transport::admission::limits::{READ_TURN_BYTES, UNREAD_TIMEOUT};
+use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -48,15 +48,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // HTTP/2 would otherwise read thousands of requests before the first one is charged.
-        if self.read_bytes >= READ_TURN_BYTES {
+        let left = limits().read_turn_bytes.saturating_sub(self.read_bytes);
+        if left == 0 {
             self.read_bytes = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let before = buffer.filled().len();
-        let read = Pin::new(&mut self.inner).poll_read(cx, buffer);
-        self.read_bytes =
-            if read.is_ready() { self.read_bytes + buffer.filled().len() - before } else { 0 };
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
+        let read = Pin::new(&mut self.inner).poll_read(cx, &mut part);
+        let bytes = part.filled().len();
+        buffer.advance(bytes);
+        self.read_bytes = if read.is_ready() { self.read_bytes + bytes } else { 0 };
         read
     }
 }
@@ -93,5 +95,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_output(cx, AsyncWrite::poll_shutdown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_read_takes_at_most_one_turn_of_input() {
+        let input = vec![7; 1 << 20];
+        let mut socket = Socket::new(&input[..]);
+        assert_eq!(socket.read(&mut vec![0; 1 << 20]).await.unwrap(), limits().read_turn_bytes);
     }
 }

@@ -63,7 +63,7 @@ pub(super) async fn token(
     request: Parts,
 ) -> Result<Response, Problem> {
     let arrival = arrival_of(&request.extensions);
-    let Credentials::Password { name, password } = &arrival.credentials else {
+    let Credentials::Password { name, password, .. } = &arrival.credentials else {
         let why = "send a user name and password with Basic authentication, as `curl -u` does";
         return Err(Problem::new(Code::Unauthenticated, why));
     };

@@ -1,8 +1,5 @@
 //! The admission control of the HTTP and etcd ports. One HTTP/2 connection stands for a proxy with several users.
 
-#[path = "../../attacks/http2.rs"]
-mod http2;
-
 use std::process::Command;
 use std::time::Instant;
 
@@ -10,6 +7,7 @@ use futures::future::{join_all, try_join_all};
 use quorate_client::LeaseId;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::Command as Change;
+use quorate_harness::attacks::http2::{Api, Ask, FOE, FRIEND, Http2, connect, next_piece};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{
@@ -20,7 +18,6 @@ use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use self::http2::{Api, FOE, FRIEND, Http2, connect, next_piece};
 use crate::block_on;
 
 const APIS: [Api; 2] = [Api::Http, Api::Etcd];
@@ -95,6 +92,74 @@ fn a_known_password_gives_an_attacker_only_one_free_guess() {
 }
 
 #[test]
+fn guesses_at_a_password_do_not_make_the_renewals_of_its_user_wait_for_a_check() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let grant = Change::Grant { lease: LeaseId(7), ttl: Millis(600_000), key: None };
+        machine
+            .client("bob")
+            .await
+            .router()
+            .command(grant, ChangeOptions::default())
+            .await
+            .unwrap();
+        let mut proxy = web::Connection::open(&machine.http);
+        let mut call = |request, password| {
+            proxy.send(request, &web::basic("bob", password), "");
+            proxy.response().0
+        };
+        let checks = || machine.log().matches("user bob logged in with a password").count();
+        let (read, renew) = ("GET /v1/kv?prefix=app/", "POST /v1/leases/l7/renew");
+        let statuses = [(read, PASSWORD), (renew, PASSWORD), (read, "wrong"), (renew, PASSWORD)];
+        assert_eq!(
+            statuses.map(|(request, password)| call(request, password)),
+            [200, 200, 401, 200]
+        );
+        assert_eq!(checks(), 1);
+    });
+}
+
+#[test]
+fn a_body_that_trickles_in_during_a_login_does_not_close_its_connection() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [_, bob] = tokens(&machine);
+        let proxy = Http2::open(&machine.http, FRIEND).await.unwrap();
+        let mut guess = Api::Http.guess("alice");
+        (guess.body, guess.piece_bytes) = (vec![0; 2_000].into(), 1);
+        let guesses = join_all((0..20).map(|_| proxy.start(guess.clone()))).await;
+        assert!(guesses.into_iter().all(|it| it.unwrap().0 == 401));
+        proxy.succeed(Api::Http.write(&bob, "app/k", b"v")).await.unwrap();
+    });
+}
+
+#[test]
+fn a_byte_after_a_large_message_does_not_keep_that_message_in_memory() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let [alice, _] = tokens(&machine);
+        let connection = Http2::open(&machine.etcd, FRIEND).await.unwrap();
+        // A progress request with an unknown field of 1 MiB, and the first byte of another message.
+        let message = [&[0x1a, 0, 0x7a, 0x80, 0x80, 0x40][..], &vec![0; 1 << 20]].concat();
+        let mut watch = Api::Etcd.watch(&alice, "");
+        watch.path = "/etcdserverpb.Watch/Watch".to_owned();
+        watch.headers[0].1 = "application/grpc".to_owned();
+        watch.body =
+            [&[0][..], &(message.len() as u32).to_be_bytes(), &message, &[0]].concat().into();
+        watch.is_endless = true;
+        let before = rss_anon_bytes(machine.pid());
+        let mut streams = Vec::new();
+        for _ in 0..40 {
+            let (_, mut events) = connection.start(watch.clone()).await.unwrap();
+            next_piece(&mut events).await.unwrap().unwrap();
+            streams.push(events);
+        }
+        let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
+        assert!(grown < 20 << 20, "it grew by {} MiB", grown >> 20);
+    });
+}
+
+#[test]
 fn anonymous_clients_that_never_read_hold_little_memory_and_shut_out_no_other_address() {
     block_on(async {
         let machine = Machine::with_passwords().await;
@@ -103,10 +168,8 @@ fn anonymous_clients_that_never_read_hold_little_memory_and_shut_out_no_other_ad
         for api in APIS {
             for _ in 0..200 {
                 let connection = Http2::with_window(address(&machine, api), FOE, 0).await.unwrap();
-                let ask = http2::Ask::new(
-                    "GET",
-                    if api == Api::Http { "/dashboard.css" } else { "/version" },
-                );
+                let ask =
+                    Ask::new("GET", if api == Api::Http { "/dashboard.css" } else { "/version" });
                 let heads = join_all((0..32).map(|_| connection.start(ask.clone()))).await;
                 open.push((connection, heads));
             }
@@ -118,6 +181,28 @@ fn anonymous_clients_that_never_read_hold_little_memory_and_shut_out_no_other_ad
             let other = Http2::open(address(&machine, api), FRIEND).await.unwrap();
             other.succeed(api.public()).await.unwrap();
             other.succeed(api.health()).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let mut held = Vec::new();
+        for path in ["/version", "/livez"] {
+            let flood = Http2::with_window(&machine.etcd, FOE, 0).await.unwrap();
+            let mut ask = Ask::new("GET", path);
+            ask.headers.push(("padding", "x".repeat(12_000)));
+            let mut responses = Vec::new();
+            while responses.last().is_none_or(|(status, _)| *status == 200) {
+                responses.push(flood.start(ask.clone()).await.unwrap());
+            }
+            held.push((flood, responses));
+        }
+        for api in APIS {
+            let probe = Http2::open(address(&machine, api), FOE).await.unwrap();
+            probe.succeed(api.health()).await.unwrap();
         }
     });
 }
@@ -193,19 +278,33 @@ fn a_user_has_one_account_for_all_ports_and_can_always_renew_a_lease() {
         let etcd = open(Api::Etcd).await.unwrap();
         let mut upload = Api::Etcd.write(&alice, "app/k", &vec![0; 1 << 20]);
         upload.is_endless = true;
-        let count = limits().user_bytes / upload.body.len() + 1;
-        let uploads = try_join_all((0..count).map(|_| etcd.send(upload.clone()))).await.unwrap();
-        until("the account is full", async || {
-            match etcd.call(Api::Etcd.read(&alice, "app/k")).await.unwrap() {
-                (429, _) => Ok(()),
-                (_, text) => Err(text),
+        let count = limits().user_bytes / (upload.body.len() + (16 << 10));
+        let mut uploads =
+            try_join_all((0..count).map(|_| etcd.send(upload.clone()))).await.unwrap();
+        until("the uploads have arrived", async || {
+            match metric(&machine, "quorate_client_bytes") {
+                bytes if bytes >= count * upload.body.len() => Ok(()),
+                bytes => Err(bytes.to_string()),
             }
+        })
+        .await;
+        // Short ones fill the rest.
+        upload.body.truncate(1);
+        until("both ports refuse Alice", async || {
+            uploads
+                .extend(try_join_all((0..200).map(|_| etcd.send(upload.clone()))).await.unwrap());
+            for api in APIS {
+                match open(api).await.unwrap().call(api.write(&alice, "app/k", b"v")).await.unwrap()
+                {
+                    (429, _) => {}
+                    (_, text) => return Err(text),
+                }
+            }
+            Ok(())
         })
         .await;
         let ports = [open(Api::Http).await.unwrap(), etcd];
         for (api, port) in APIS.into_iter().zip(&ports) {
-            let write = api.write(&alice, "app/k", b"v");
-            assert_eq!(port.call(write).await.unwrap().0, 429, "{api:?}");
             port.succeed(api.renew(&alice, 7)).await.unwrap();
             port.succeed(api.write(&bob, "app/k", b"v")).await.unwrap();
         }

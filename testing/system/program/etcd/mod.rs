@@ -155,7 +155,9 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
     assert_eq!(ask("auth/user/list", &alice, json!({})).0, 403);
     assert_eq!(put(&format!("{alice}0"), own), 401);
     let log = || fs::read_to_string(dir.path().join("quorate.log")).unwrap();
-    wait_until("it is audited", || log().contains("quorate::audit: a token is forged"));
+    wait_until("it is audited", || {
+        log().contains("quorate::audit: rejected a login: the token is forged")
+    });
     assert!(!log().contains(&alice));
 
     // A lease belongs to the user who asked for it.

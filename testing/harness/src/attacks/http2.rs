@@ -1,4 +1,4 @@
-//! An HTTP/2 client that can misbehave, and the requests of the HTTP and etcd ports. The tests use it too.
+//! An HTTP/2 client that can misbehave, and the requests of the HTTP and etcd ports.
 
 use std::error::Error;
 use std::net::Ipv4Addr;
@@ -12,16 +12,16 @@ use serde_json::{Value, json};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The source addresses of well-behaved clients, and of attackers.
-pub(crate) const FRIEND: Ipv4Addr = Ipv4Addr::LOCALHOST;
-pub(crate) const FOE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+pub const FRIEND: Ipv4Addr = Ipv4Addr::LOCALHOST;
+pub const FOE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The window of each stream of a client that reads.
 const WINDOW_BYTES: u32 = 256 << 10;
 
-pub(crate) async fn connect(address: &str, from: Ipv4Addr) -> Outcome<TcpStream> {
+pub async fn connect(address: &str, from: Ipv4Addr) -> Outcome<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
     let stream = socket.connect(address.parse()?).await?;
@@ -29,24 +29,27 @@ pub(crate) async fn connect(address: &str, from: Ipv4Addr) -> Outcome<TcpStream>
     Ok(stream)
 }
 
-#[derive(Clone)]
-pub(crate) struct Ask {
-    pub(crate) method: &'static str,
-    pub(crate) path: String,
-    pub(crate) headers: Vec<(&'static str, String)>,
-    pub(crate) body: Bytes,
+#[derive(Clone, Debug)]
+pub struct Ask {
+    pub method: &'static str,
+    pub path: String,
+    pub headers: Vec<(&'static str, String)>,
+    pub body: Bytes,
     /// Whether the client never sends the end of the body.
-    pub(crate) is_endless: bool,
+    pub is_endless: bool,
+    /// The maximum size of each piece in which the body is sent.
+    pub piece_bytes: usize,
 }
 
 impl Ask {
-    pub(crate) fn new(method: &'static str, path: &str) -> Self {
+    pub fn new(method: &'static str, path: &str) -> Self {
         Self {
             method,
             path: path.to_owned(),
             headers: Vec::new(),
             body: Bytes::new(),
             is_endless: false,
+            piece_bytes: usize::MAX,
         }
     }
 
@@ -62,18 +65,19 @@ impl Ask {
 }
 
 /// One connection, which closes when this value is dropped.
-pub(crate) struct Http2 {
+#[derive(Debug)]
+pub struct Http2 {
     sender: SendRequest<Bytes>,
     _connection: JoinSet<()>,
 }
 
 impl Http2 {
-    pub(crate) async fn open(address: &str, from: Ipv4Addr) -> Outcome<Self> {
+    pub async fn open(address: &str, from: Ipv4Addr) -> Outcome<Self> {
         Self::with_window(address, from, WINDOW_BYTES).await
     }
 
     /// With a window of zero, the other end can send the heads of responses, but no bodies.
-    pub(crate) async fn with_window(address: &str, from: Ipv4Addr, bytes: u32) -> Outcome<Self> {
+    pub async fn with_window(address: &str, from: Ipv4Addr, bytes: u32) -> Outcome<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
         let (sender, connection) = builder.handshake(connect(address, from).await?).await?;
@@ -82,28 +86,29 @@ impl Http2 {
         Ok(Self { sender, _connection: task })
     }
 
-    pub(crate) async fn send(&self, ask: Ask) -> Outcome<ResponseFuture> {
+    pub async fn send(&self, mut ask: Ask) -> Outcome<ResponseFuture> {
         let uri = format!("http://localhost{}", ask.path);
-        let mut request = tonic::codegen::http::Request::builder().method(ask.method).uri(uri);
+        let mut request = http::Request::builder().method(ask.method).uri(uri);
         for (name, value) in ask.headers {
             request = request.header(name, value);
         }
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut body) = sender.send_request(request.body(())?, ask.body.is_empty())?;
-        if !ask.body.is_empty() {
+        while !ask.body.is_empty() {
+            let piece = ask.body.split_to(ask.piece_bytes.min(ask.body.len()));
             // Fails if the response has come already.
-            let _ = body.send_data(ask.body, !ask.is_endless);
+            let _ = body.send_data(piece, ask.body.is_empty() && !ask.is_endless);
         }
         Ok(response)
     }
 
     /// Returns the status of a response, and its unread body.
-    pub(crate) async fn start(&self, ask: Ask) -> Outcome<(u16, RecvStream)> {
+    pub async fn start(&self, ask: Ask) -> Outcome<(u16, RecvStream)> {
         let response = self.send(ask).await?.await?;
         Ok((response.status().as_u16(), response.into_body()))
     }
 
-    pub(crate) async fn call(&self, ask: Ask) -> Outcome<(u16, String)> {
+    pub async fn call(&self, ask: Ask) -> Outcome<(u16, String)> {
         let (status, mut body) = self.start(ask).await?;
         let mut all = Vec::new();
         while let Some(piece) = next_piece(&mut body).await? {
@@ -113,7 +118,7 @@ impl Http2 {
     }
 
     /// Like [`call`](Self::call), but fails unless the request succeeds.
-    pub(crate) async fn succeed(&self, ask: Ask) -> Outcome<String> {
+    pub async fn succeed(&self, ask: Ask) -> Outcome<String> {
         match self.call(ask).await? {
             (200..300, text) => Ok(text),
             (status, text) => Err(format!("{status}: {text}").into()),
@@ -121,7 +126,7 @@ impl Http2 {
     }
 }
 
-pub(crate) async fn next_piece(body: &mut RecvStream) -> Outcome<Option<Bytes>> {
+pub async fn next_piece(body: &mut RecvStream) -> Outcome<Option<Bytes>> {
     let Some(piece) = body.data().await.transpose()? else { return Ok(None) };
     body.flow_control().release_capacity(piece.len())?;
     Ok(Some(piece))
@@ -129,7 +134,7 @@ pub(crate) async fn next_piece(body: &mut RecvStream) -> Outcome<Option<Bytes>> 
 
 /// The same operations on the HTTP port, and on the JSON gateway of the etcd port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Api {
+pub enum Api {
     Http,
     Etcd,
 }
@@ -143,7 +148,7 @@ impl Api {
         })
     }
 
-    pub(crate) fn write(self, token: &str, key: &str, value: &[u8]) -> Ask {
+    pub fn write(self, token: &str, key: &str, value: &[u8]) -> Ask {
         let ask = match self {
             Self::Http => {
                 Ask { body: value.to_vec().into(), ..Ask::new("PUT", &format!("/v1/kv/{key}")) }
@@ -156,7 +161,7 @@ impl Api {
         self.with_token(ask, token)
     }
 
-    pub(crate) fn read(self, token: &str, key: &str) -> Ask {
+    pub fn read(self, token: &str, key: &str) -> Ask {
         let ask = match self {
             Self::Http => Ask::new("GET", &format!("/v1/kv/{key}")),
             Self::Etcd => Ask::post("/v3/kv/range", &json!({ "key": BASE64.encode(key) })),
@@ -164,7 +169,7 @@ impl Api {
         self.with_token(ask, token)
     }
 
-    pub(crate) fn watch(self, token: &str, key: &str) -> Ask {
+    pub fn watch(self, token: &str, key: &str) -> Ask {
         let ask = match self {
             Self::Http => Ask::new("GET", &format!("/v1/watch?key={key}")),
             Self::Etcd => {
@@ -174,16 +179,16 @@ impl Api {
         self.with_token(ask, token)
     }
 
-    pub(crate) fn renew(self, token: &str, lease: u64) -> Ask {
+    pub fn renew(self, token: &str, lease: u64) -> Ask {
         let ask = match self {
-            Self::Http => Ask::new("POST", &format!("/v1/leases/{lease:016x}/renew")),
+            Self::Http => Ask::new("POST", &format!("/v1/leases/l{lease}/renew")),
             Self::Etcd => Ask::post("/v3/lease/keepalive", &json!({ "ID": lease })),
         };
         self.with_token(ask, token)
     }
 
     /// A login with a wrong password. On the HTTP port it has a body, which stays unread during the check.
-    pub(crate) fn guess(self, user: &str) -> Ask {
+    pub fn guess(self, user: &str) -> Ask {
         match self {
             Self::Http => {
                 let basic = format!("Basic {}", BASE64.encode(format!("{user}:wrong")));
@@ -197,11 +202,11 @@ impl Api {
     }
 
     /// A long response that needs no login.
-    pub(crate) fn public(self) -> Ask {
+    pub fn public(self) -> Ask {
         Ask::new("GET", if self == Self::Http { "/v1/openapi.json" } else { "/metrics" })
     }
 
-    pub(crate) fn health(self) -> Ask {
+    pub fn health(self) -> Ask {
         Ask::new("GET", "/readyz")
     }
 }
