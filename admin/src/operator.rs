@@ -184,12 +184,6 @@ impl<'a> Operator<'a> {
                 break;
             }
         }
-        let is_rejection = |why: &CallError| {
-            matches!(
-                why,
-                CallError::Rejected(ConnectError::Rejected(_) | ConnectError::OtherVersion { .. })
-            )
-        };
         let rejected = silent.iter().filter(|(_, why)| is_rejection(why));
         let rejected = rejected.map(|(address, _)| address.clone()).collect();
         let empty = servers.iter().filter(|(_, status)| status.nodes.is_empty());
@@ -252,7 +246,11 @@ impl<'a> Operator<'a> {
         }
         let node = KvClient::from(links.status(address));
         let found = node.coordinator(until(deadline));
-        let (status, found) = futures::join!(self.node_status(address, deadline), found);
+        let (status, found) = futures::join!(node.status(until(deadline)), found);
+        let status = match status.map_err(unwrap_error) {
+            Err(error) if is_rejection(&error) => return Probed::Silent(error),
+            status => status.map(|status| *status).map_err(|error| explain(&error)),
+        };
         let nodes = found.map(|found| found.nodes).unwrap_or_default();
         Probed::Node(status, nodes.into_iter().collect())
     }
@@ -420,6 +418,14 @@ impl<'a> Operator<'a> {
     }
 }
 
+/// Returns whether a process is running, but cannot be talked to.
+fn is_rejection(error: &CallError) -> bool {
+    matches!(
+        error,
+        CallError::Rejected(ConnectError::Rejected(_) | ConnectError::OtherVersion { .. })
+    )
+}
+
 fn explain(error: &CallError) -> String {
     failure_of(error).explain()
 }
@@ -501,16 +507,15 @@ fn merge(
 /// Returns the registry members that have not been asked, and know something that those which answered do not.
 fn servers_to_ask(answered: &[(String, ServerStatus)], given: &[String]) -> BTreeSet<String> {
     let Some((_, first)) = answered.first() else { return BTreeSet::new() };
-    // A load balancer may have chosen a machine that is cut off from the others.
-    let is_cut_off = answered.len() == 1 && first.is_leaderless();
-    let instead = if is_cut_off { unnamed_servers(first, given) } else { Vec::new() };
-    // Only a server knows its own zone. The findings of a server with a node are in the node's status too.
-    let has_zones = answered.iter().any(|(_, it)| !it.zones.is_empty());
+    // Only a server knows its own zone, and whether it has lost its disk. A load balancer may also have chosen a machine
+    // that is cut off from the leader. The findings of a server with a node are in the node's status too.
+    let needs_all = answered.iter().any(|(_, it)| !it.zones.is_empty())
+        || answered.iter().all(|(_, it)| it.is_leaderless());
     let members = first.servers.iter().map(|member| &member.address);
-    let wanted = members.filter(|at| has_zones || first.nodes.beside(at).is_empty());
+    let wanted = members.filter(|at| needs_all || first.nodes.beside(at).is_empty());
     let is_new =
         |at: &&String| !given.contains(at) && answered.iter().all(|(_, it)| it.address != **at);
-    wanted.filter(is_new).cloned().chain(instead).collect()
+    wanted.filter(is_new).cloned().collect()
 }
 
 /// Returns how far a node's clock is outside the period in which it was read.

@@ -24,7 +24,7 @@ groups:
           summary: "Writes are refused, or a reader has lost changes: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateMachineNotReady
-        expr: quorate_finding{code=~"thread_hung|certificate_expired|node_catching_up|node_isolated|observer_cannot_forward|mqtt_broker_stopped|mqtt_router_stalled"}
+        expr: quorate_finding{code=~"thread_hung|certificate_expired|node_catching_up|node_isolated|observer_cannot_forward|mqtt_broker_stopped|mqtt_router_stalled"} unless on(instance) quorate_finding{code="cluster_unavailable"}
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -45,7 +45,7 @@ groups:
           summary: "The cluster tolerates fewer failures than it should: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateFallsBehind
-        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|mqtt_log_filling|observer_behind|observer_silent"})
+        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|cursor_restored|restore_unfinished|mqtt_log_filling|observer_behind|observer_silent"})
         for: 2m
         labels: { severity: warning }
         annotations:

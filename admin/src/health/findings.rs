@@ -75,7 +75,7 @@ impl Health {
         }
         let finding =
             kinds::CLUSTER_UNAVAILABLE.found(format!("the cluster is unavailable: {why}"));
-        let leader = self.server().filter(|server| !server.is_leaderless());
+        let leader = self.server().filter(|server| !server.is_leaderless() || self.is_unformed());
         let waits = leader.and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
         Some(match self.majority_remedy().or(waits.as_deref()) {
@@ -87,6 +87,8 @@ impl Health {
     fn registry_finding(&self) -> Option<Finding> {
         let finding = match &self.found.server {
             Err(NoServer::OnlyObservers) => return None,
+            // The outage says what a new cluster is waiting for.
+            Ok(_) if self.is_unformed() => return None,
             Err(why @ NoServer::OnlyNodes) => {
                 let remedy = "specify the addresses of the servers with --server";
                 return Some(kinds::NO_SERVER.found(why.to_string()).remedy(remedy));
@@ -123,7 +125,8 @@ impl Health {
     /// Reports a node that does not answer. Suggests removing it only if the cluster is available without it, and
     /// considers it down.
     fn silence(&self, report: &NodeReport) -> Option<Finding> {
-        let why = report.status.as_ref().err()?;
+        // Leave out the error's own advice, because the finding has a remedy.
+        let why = report.status.as_ref().err()?.split("; start ").next()?;
         let name = report.name();
         let what = format!("{name} does not answer: {why}");
         match self.obstacle_at(&report.address) {

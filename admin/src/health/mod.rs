@@ -173,6 +173,12 @@ impl Health {
             return Some(why.to_owned());
         }
         let Some(view) = &self.view else {
+            if self.is_unformed() {
+                return Some(
+                    "the cluster has not formed yet, or its other machines do not answer"
+                        .to_owned(),
+                );
+            }
             return Some(
                 self.lost_majority().unwrap_or_else(|| "there is no coordinator".to_owned()),
             );
@@ -195,6 +201,11 @@ impl Health {
                 needed = counted(needed, "node")
             )
         })
+    }
+
+    /// Returns whether no process that answers has ever been in a view.
+    fn is_unformed(&self) -> bool {
+        self.view.is_none() && self.server().is_some_and(|server| server.nodes.is_empty())
     }
 
     /// Returns a message if too few nodes or servers respond to replace a coordinator.

@@ -146,8 +146,9 @@ impl Health {
         let each = self.observers.iter().filter(|_| !self.is_of_observers()).filter_map(|it| {
             let kind = match it.state {
                 ObserverState::Silent => kinds::OBSERVER_SILENT,
-                ObserverState::Behind => kinds::OBSERVER_BEHIND,
-                ObserverState::Following | ObserverState::CatchingUp => return None,
+                // No observer can follow a cluster that is unavailable.
+                ObserverState::Behind if self.outage().is_none() => kinds::OBSERVER_BEHIND,
+                _ => return None,
             };
             let (name, state) = (it.name(), it.state.name());
             Some(kind.found(format!("the observer {name} is {state}: {}", it.trouble()?)))

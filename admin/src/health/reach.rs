@@ -136,6 +136,7 @@ impl Health {
     /// Whether the cluster hears a node that does not answer this client.
     pub(super) fn hears_a_silent_node(&self) -> bool {
         let silent = self.found.nodes.iter().filter(|report| report.status.is_err());
+        let silent = silent.filter(|report| self.obstacle_at(&report.address).is_none());
         silent.filter_map(|report| report.node).any(|node| self.is_heard(node) == Some(true))
     }
 

@@ -452,7 +452,7 @@ fn an_observer_alone_says_whether_it_follows() {
         Health::of(ClusterStatus { server, ..health(None, None, nodes).found })
     };
     let following = alone(None);
-    assert_eq!((following.outage(), following.findings(None).len()), (None, 0));
+    assert_eq!(following.outage(), None);
     assert_eq!((following.found.nodes.len(), following.observers[0].lag), (1, None));
     assert_eq!(alone(Some("nobody listens")).outage().as_deref(), Some("nobody listens"));
 }

@@ -111,7 +111,8 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             it.is_outside = true;
         }
         "no_server" => {
-            it.server = Err(NoServer::Unreachable(ConnectError::Unavailable { why: String::new() }))
+            it.server =
+                Err(NoServer::Unreachable(ConnectError::Unavailable { why: String::new() }));
         }
         "registry_leaderless" => lose_leader(it),
         "no_spare" | "machine_down" => silence(it, &[2]),
@@ -139,11 +140,11 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
         "alone_in_list" => it.alone_in_list.push(address(1, 4747)),
         "not_in_registry" => server(it).listed.push(address(4, 4747)),
         "zone_has_majority" => {
-            server(it).zones = [1, 2, 3].map(|id| (address(id, 4747), "a".to_owned())).to_vec()
+            server(it).zones = [1, 2, 3].map(|id| (address(id, 4747), "a".to_owned())).to_vec();
         }
         "zone_unknown" => server(it).zones.push((address(1, 4747), "a".to_owned())),
         "clock_skew" => {
-            it.clock_offsets_ms = [(address(1, 4748), -900), (address(2, 4748), 900)].into()
+            it.clock_offsets_ms = [(address(1, 4748), -900), (address(2, 4748), 900)].into();
         }
         "unencrypted" => it.nodes[2].address = "10.0.0.3:4748".to_owned(),
         "access_off" => node(it).certificate = Some(Serial([1; 16])),
@@ -250,7 +251,7 @@ fn status_doctor_the_dashboard_and_readyz_agree_on_every_finding() {
         match status::judge(&health, shards) {
             Ok(()) => assert!(severity < Severity::Degraded, "{code}"),
             Err(failure) => {
-                assert!(failure.is(exit) && findings[0].severity >= Severity::Degraded, "{code}")
+                assert!(failure.is(exit) && findings[0].severity >= Severity::Degraded, "{code}");
             }
         }
 

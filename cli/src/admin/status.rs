@@ -110,7 +110,8 @@ fn finding_line(finding: &Finding) -> Option<String> {
         Severity::Advice => None,
         // The first line of the summary has the problem.
         Severity::Unavailable => Some(format!("to do   {} [{}]", finding.remedy, finding.code)),
-        _ => Some(format!("warning {finding}")),
+        Severity::Warning => Some(format!("warning {finding}")),
+        Severity::Degraded | Severity::Unready => Some(format!("problem {finding}")),
     }
 }
 

@@ -26,8 +26,8 @@ pub(crate) struct NodeOptions {
     #[arg(long, env = "QUORATE_HTTP_ORIGIN", value_name = "URL,...", value_delimiter = ',')]
     #[arg(value_parser = quorate_http::parse_origin)]
     pub(crate) http_origin: Vec<String>,
-    /// Additional host names for the HTTP port, such as the name of a load balancer. Without TLS, the HTTP API accepts
-    /// changes only if the Host header is one of these names, a name in --cluster, localhost or an IP address
+    /// Additional host names for the HTTP, etcd and MQTT ports, such as the name of a load balancer. Without TLS, they
+    /// refuse other public names in the Host header, except those in --cluster
     #[arg(long, env = "QUORATE_HTTP_HOST", value_name = "NAME,...", value_delimiter = ',')]
     #[arg(value_parser = quorate_http::parse_host)]
     pub(crate) http_host: Vec<String>,

@@ -55,8 +55,8 @@ pub(crate) use tips::with_tip;
 pub(crate) use trace::TraceCommand;
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 key not found, 2 usage error, 3 request refused, 4 \
-    outcome unknown, 5 unavailable, 6 condition not met, 7 degraded (status: the store is full, or the \
-    cluster tolerates no further failure; doctor: a problem needs attention).";
+    outcome unknown, 5 unavailable, 6 condition not met, 7 degraded (status: a machine is down or \
+    not ready, or the store is full; doctor: a problem needs attention).";
 
 /// A small, durable, linearizable key-value store for a handful of machines.
 #[derive(Debug, Parser)]
@@ -128,7 +128,7 @@ pub(crate) enum Command {
     /// Show the health of the cluster and the state of each machine
     ///
     /// Exits with 5 if the cluster is unavailable. Exits with 7 if the cluster is degraded, for example if the store is
-    /// full, or if a machine is down and the cluster tolerates no further failure.
+    /// full, or if a machine is down or not ready.
     Status(Status),
     /// Show or change the cluster's configuration settings
     Settings(Settings),

@@ -503,7 +503,10 @@ impl Failures {
         // The caller needs to know that the address is a server's.
         let is_telling =
             |it: &ConnectError| !it.is_rejection() || matches!(it, ConnectError::NotServed { .. });
+        // Both routes have reached the process, and it cannot be talked to.
+        let is_rejected = matches!(error, RelayedError::EndToEnd(ConnectError::Rejected(_)));
         match self.direct {
+            Some(direct @ ConnectError::Rejected(_)) if is_rejected => direct,
             Some(direct) if !is_outside && !is_busy && is_telling(&direct) => direct,
             _ => ConnectError::Failed(format!(
                 "cannot reach {address} through {relay} ({error}) or directly ({directly})"

@@ -125,7 +125,7 @@ impl From<Error> for Failure {
             Error::Conflict { .. } | Error::LockLost => Self::new(Code::Unmet, error),
             Error::Unavailable { .. } => Self::unavailable(error),
             Error::Unknown { .. } | Error::Expired { .. } => Self::new(Code::Unknown, error)
-                .hint("read the key to find out whether the change was applied"),
+                .hint("the change may still be applied later, so retry it only with a condition"),
             _ => Self::refused(error),
         }
     }

@@ -188,14 +188,7 @@ pub fn ask(question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// Formats a size in human-readable units, rounded up.
-pub fn size(bytes: u64) -> String {
-    match bytes {
-        ..1_024 => format!("{bytes} B"),
-        1_024..10_485_760 => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
-    }
-}
+pub use quorate_protocol::units::size;
 
 /// Formats rows as a table with aligned columns, two spaces apart.
 pub fn table(rows: &[impl AsRef<[String]>]) -> String {

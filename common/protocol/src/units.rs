@@ -48,6 +48,16 @@ pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     }
 }
 
+/// Formats a size in human-readable units, rounded up.
+#[must_use]
+pub fn size(bytes: u64) -> String {
+    match bytes {
+        ..1_024 => format!("{bytes} B"),
+        1_024..10_485_760 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

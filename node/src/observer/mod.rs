@@ -306,9 +306,12 @@ impl Driver {
         self.waiting.watches.len()
     }
 
-    /// Returns the number of bytes of memory that the machine has available for the state.
+    /// Returns the maximum size of the state: the configured limit, or else what this machine can hold.
     #[must_use]
     pub fn state_room(&self) -> u64 {
-        self.state_bytes_max
+        match self.settings().state_bytes_max {
+            0 => self.state_bytes_max,
+            bytes => bytes,
+        }
     }
 }

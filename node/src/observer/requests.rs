@@ -199,6 +199,7 @@ impl Driver {
             supported_version: self.supported_version,
             is_behind: self.is_behind(),
             observers: vec![self.report()],
+            state_bytes_max: self.state_room(),
             ..status_of(Some(&self.store), self.settings(), self.state_bytes_max)
         }
     }

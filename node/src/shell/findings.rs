@@ -4,13 +4,15 @@ use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::metrics::BUCKETS_US;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::settings::Settings;
+use quorate_protocol::units::size;
 
 /// The disk space that should remain free beside a full log and another checkpoint.
 const DISK_FREE_MIN: u64 = 1 << 30;
 
 /// The remedy if leases, and not keys, fill the store.
-const FEWER_LEASES: &str = "leases use most of the memory, so deleting keys will not help; find their \
-    user with `quorate status -v`, stop that client, and let its leases expire or revoke them";
+const FEWER_LEASES: &str = "leases use most of the memory, so deleting keys will not help; stop the \
+    client that creates them, and let them expire, or raise state_bytes_max; with access control, \
+    `quorate status -v` names its user";
 
 /// What the findings depend on, besides the status.
 #[derive(Debug, Default)]
@@ -32,7 +34,11 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
         ))
     });
     let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
-    [standing(status, facts), suspended, store(status)].into_iter().chain(disk).flatten().collect()
+    [suspended.or_else(|| standing(status, facts)), store(status)]
+        .into_iter()
+        .chain(disk)
+        .flatten()
+        .collect()
 }
 
 /// Returns why the node cannot serve every kind of request.
@@ -56,8 +62,7 @@ fn standing(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
 
 fn store(status: &NodeStatus) -> Option<Finding> {
     let (bytes, max) = (status.live_bytes, status.state_bytes_max);
-    let usage =
-        format!("it uses {} MiB, and the limit is {} MiB", bytes.div_ceil(1 << 20), max >> 20);
+    let usage = format!("it uses {}, and the limit is {}", size(bytes), size(max));
     let finding = match () {
         () if status.is_full() => {
             kinds::STORE_FULL.found(format!("the store is full, so writes are refused: {usage}"))
@@ -110,7 +115,7 @@ mod tests {
         let table: [(Change, &str); 12] = [
             (
                 |_, facts| {
-                    (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000))
+                    (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));
                 },
                 "",
             ),

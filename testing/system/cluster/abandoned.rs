@@ -43,7 +43,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     std::fs::remove_dir_all(&cluster.nodes[&wiped].dir).unwrap();
     until("status names the missing nodes and `abandon-data`", async || {
         let said = status(&cluster).await;
-        let waits = said.lines().find(|line| line.starts_with("waiting ")).unwrap_or_default();
+        let waits = said.lines().find(|line| line.starts_with("to do ")).unwrap_or_default();
         let named = [wiped, stopped].iter().all(|node| waits.contains(&node.to_string()));
         if named && waits.contains("abandon-data") { Ok(()) } else { Err(said) }
     })

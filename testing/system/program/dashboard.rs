@@ -109,8 +109,8 @@ fn a_member_without_a_majority_is_healthy_but_not_ready() {
     for machine in [1, 2] {
         machines.fleet.kill(machine);
     }
-    let answer = machines.get(0, "/readyz");
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("is unavailable"), "{answer}");
+    wait_until("it is not ready", || machines.get(0, "/readyz").contains("[node_isolated]"));
+    quorate_harness::assert_unready_everywhere(&machines.fleet, &machines.http[0], "node_isolated");
     assert!(machines.get(0, "/healthz").starts_with("HTTP/1.1 200"));
 }
 

@@ -56,8 +56,8 @@ crate::kinds! {
     NO_SPARE = "no_spare", Degraded, Cluster,
         "The cluster is available, but one more failure would stop it.",
         "start the machines that are down, check the network, or wait until they have caught up";
-    MACHINE_DOWN = "machine_down", Unready, Cluster,
-        "A machine's node does not answer.",
+    MACHINE_DOWN = "machine_down", Degraded, Cluster,
+        "A machine's node does not answer. That machine's own health checks fail.",
         "start the machine, or check the network";
     MACHINE_REJECTED = "machine_rejected", Degraded, Cluster,
         "A machine is running, but the connection to it was rejected.",
@@ -118,12 +118,12 @@ crate::kinds! {
     CURSOR_FAR_BEHIND = "cursor_far_behind", Warning, Cluster,
         "A cursor retains more than half of the history limit. At the limit, it loses changes.",
         "see `quorate cursor list`. A running reader may only be idle, and reports any real loss itself. If the \
-         cursor has no reader, start the cursor's reader (for quorate.mqtt: `serve --mqtt`), or run `quorate cursor \
+         cursor has no reader, start the cursor's reader, or run `quorate cursor \
          remove`, or raise history_bytes";
     CURSOR_LOST = "cursor_lost", Warning, Cluster,
         "A cursor has lost changes. Its reader is told which revisions are missing.",
         "see `quorate cursor list`. A running reader may only be idle, and reports any real loss itself. If the \
-         cursor has no reader, start the cursor's reader (for quorate.mqtt: `serve --mqtt`), or run `quorate cursor \
+         cursor has no reader, start the cursor's reader, or run `quorate cursor \
          remove`";
     CURSOR_RESTORED = "cursor_restored", Warning, Cluster,
         "A sink's cursor has not moved since a restore.",

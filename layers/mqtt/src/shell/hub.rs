@@ -111,7 +111,9 @@ impl Gateway {
         let readiness = hub.readiness.clone();
         node.add_status_hook(move |status| {
             status.devices = *counts.borrow();
-            status.findings.extend(readiness.finding(std::time::Instant::now()));
+            // Without a coordinator, the broker stops too. The node reports the cause.
+            let finding = readiness.finding(std::time::Instant::now());
+            status.findings.extend(finding.filter(|_| !status.is_behind));
             status.findings.extend(status.devices.and_then(full_log));
         });
         Arc::new(Self {
