@@ -76,9 +76,9 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
     issue_until(&authority, &authority.join("m0"), MACHINE_NAME, past);
     assert!(get(&http, "/readyz").contains("certificate has expired"));
 
-    // The address of one healthy machine is enough to learn that the first one is running.
+    // On another machine, its own address is enough to learn that the first one is running.
     wait_until("the machine is reported as rejected", || {
-        let args = ["status", "--tls", "quorate-certs/root", "--server", &fleet.addresses[1]];
+        let args = ["status", "--tls", "quorate-certs/m1", "--server", &fleet.addresses[1]];
         stdout(&fleet.run(&args)).contains("[machine_rejected]")
     });
 
