@@ -1,13 +1,14 @@
 //! A benchmark that measures how much an attack slows down a well-behaved user of the same cluster.
 //!
 //! ```text
-//! cargo build --release && cargo bench -p quorate-system-tests --bench attacks [-- NAME...]
+//! cargo build --release -p quorate -p quorate-ledger-cli
+//! cargo bench -p quorate-system-tests --bench attacks [-- NAME...]
 //! ```
 //!
 //! Three machines run on loopback, with TLS and users, and with Caddy in front of their HTTP and etcd ports. Bob works
-//! (see [`neighbour`]) while Alice, Carol or an unauthenticated client attacks a port of the coordinator's machine. The
-//! table shows Bob's errors and latencies, and the largest memory growth of any machine. The row `delete` is not an
-//! attack: root deletes a million keys.
+//! (see [`neighbour`]) while Alice, Carol or an unauthenticated client attacks a port of the coordinator's machine, or
+//! of a ledger. The table shows Bob's errors and latencies, and the largest memory growth of any machine. The row
+//! `delete` is not an attack: root deletes a million keys.
 //!
 //! The name `container` instead runs one machine in a container with 256 MiB and a half-full store, and attacks all its
 //! ports at once. `QUORATE_CONTAINER` has other options for `docker run`; the other names then run in that container.
@@ -18,7 +19,9 @@
 #![allow(clippy::unwrap_used, reason = "the benchmark panics at the first error")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the benchmark prints its results")]
 
+mod ledger;
 mod target;
+mod foe;
 mod neighbour;
 mod ports;
 mod store;
@@ -96,7 +99,7 @@ async fn run(names: &[String]) -> bool {
     let mut is_unharmed = true;
     let attacks = store::ATTACKS.into_iter().chain(ports::ATTACKS);
     for (name, ports, attack) in attacks.filter(|(name, ..)| is_chosen(name)) {
-        for port in ports {
+        for port in ports.iter().filter(|it| container.is_none() || **it != Port::Ledger) {
             let target = cluster.target(*port, &root).await;
             is_unharmed &= bench.measure(name, &target, vec![(attack, target.clone())]).await;
             // The cluster must recover without intervention, and serve the attacker again too.
@@ -140,7 +143,7 @@ impl Bench<'_> {
         }
         let mut attacks = Vec::new();
         for (_, ports, attack) in ports::ATTACKS {
-            for port in ports.iter().filter(|it| !matches!(it, Port::Caddy(_))) {
+            for port in ports.iter().filter(|it| !matches!(it, Port::Caddy(_) | Port::Ledger)) {
                 // Bob's account is too small here for uploads on two ports, so Carol makes them.
                 let target = self.cluster.target(*port, self.root).await;
                 attacks.push((attack, Target { bob_token: target.carol_token.clone(), ..target }));
@@ -172,7 +175,7 @@ impl Bench<'_> {
                 let all = try_join_all(attacks.into_iter().map(async |(run, target)| {
                     loop {
                         let ended = run(target.clone()).await;
-                        if !restarts {
+                        if !restarts || ended.is_ok() {
                             return ended;
                         }
                         sleep(Duration::from_millis(200)).await;

@@ -55,9 +55,13 @@ pub(crate) async fn work(target: &Target, end: impl Future<Output = ()>) -> Repo
     };
     let token = &target.bob_token;
     let write = async |due: Instant| {
-        let written = match &web {
-            Some((api, web)) => in_time(web.succeed(api.write(token, "app/bob", b"v"))).await,
-            None => in_time(async { Ok(client.write("app/bob", "v").await?) }).await,
+        let written = match (&web, &target.ledger) {
+            (Some((api, web)), _) => in_time(web.succeed(api.write(token, "app/bob", b"v"))).await,
+            (None, Some((_, ledger))) => {
+                let options = quorate_ledger::Options::strong(SHORT_TIMEOUT);
+                in_time(async { Ok(ledger.write("app/bob", "v", options).await?) }).await
+            }
+            (None, None) => in_time(async { Ok(client.write("app/bob", "v").await?) }).await,
         };
         report.borrow_mut().writes.push(due.elapsed());
         note("write", written);
@@ -151,8 +155,10 @@ async fn arrive_from_afar(target: &Target) -> Outcome<()> {
             }
             Port::Server => Service::Registry,
             Port::Node => Service::Kv,
+            Port::Ledger => Service::Extension,
         };
-        let known = KnownCluster::with_credentials(target.bob.clone());
+        let bob = target.ledger.as_ref().map_or(&target.bob, |(bob, _)| bob);
+        let known = KnownCluster::with_credentials(bob.clone());
         let hello = Hello::new(service, Default::default());
         quorate_transport::connect::<KvRequest, KvResponse>(&address, hello, &known, SHORT_TIMEOUT)
             .await?;

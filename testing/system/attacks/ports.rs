@@ -1,5 +1,5 @@
-//! The attacks on the admission control of the ports. Each continues until it is dropped. An attack ends only if it has
-//! achieved something that it must not.
+//! The attacks on the admission control of the ports. Each continues until it is dropped. An attack returns `Ok` if it has
+//! achieved something that it must not, and an error if the port has failed it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use crate::target::{Port, Target};
 use crate::{Attack, flood};
 
 const ALL: &[Port] = &[
+    Port::Ledger,
     Port::Server,
     Port::Node,
     Port::Mqtt,
@@ -29,18 +30,16 @@ const ALL: &[Port] = &[
     Port::Caddy(Api::Etcd),
 ];
 
-const ETCD: &[Port] = &[Port::Direct(Api::Etcd), Port::Caddy(Api::Etcd)];
-
 pub(crate) const ATTACKS: [Attack; 8] = [
     ("parallel-uploads", Port::WEB, |it| parallel_uploads(it).boxed_local()),
-    // A server accepts no passwords.
-    ("wrong-passwords", ALL.split_at(1).1, |it| wrong_passwords(it).boxed_local()),
+    // A ledger and a server accept no passwords.
+    ("wrong-passwords", ALL.split_at(2).1, |it| wrong_passwords(it).boxed_local()),
     ("anonymous-unread", Port::WEB, |it| anonymous_unread(it).boxed_local()),
     ("unread-values", Port::WEB, |it| unread_values(it).boxed_local()),
     ("idle-connections", ALL, |it| idle_connections(it).boxed_local()),
     ("watchers", Port::WEB, |it| watchers(it).boxed_local()),
     ("foreign-host", Port::WEB, |it| foreign_host(it).boxed_local()),
-    ("old-counts", ETCD, |it| old_counts(it).boxed_local()),
+    ("old-counts", Port::ETCD, |it| old_counts(it).boxed_local()),
 ];
 
 /// Another program of the neighbour's own user uploads 32 values at once over one connection, again and again.
@@ -49,7 +48,11 @@ async fn parallel_uploads(target: Target) -> Outcome<()> {
     let upload = target.api().write(&target.bob_token, "app/upload", &[b'x'; 100_000]);
     loop {
         let uploads = try_join_all((0..32).map(|_| connection.call(upload.clone())));
-        timeout(SHORT_TIMEOUT, uploads).await??;
+        let responses = timeout(SHORT_TIMEOUT, uploads).await??;
+        // A small account has no room for all 32 at once, so some may be refused.
+        if let Some(failed) = responses.iter().find(|it| !matches!(it.0, 200..300 | 429)) {
+            return Err(format!("an upload has failed: {failed:?}").into());
+        }
         sleep(Duration::from_millis(500)).await;
     }
 }
@@ -185,7 +188,8 @@ async fn foreign_host(target: Target) -> Outcome<()> {
             .await?;
         let mut status = [0; 12];
         if stream.read_exact(&mut status).await.is_ok() && status.ends_with(b"200") && must_refuse {
-            return Err("the port has answered under a foreign name".into());
+            eprintln!("the port has answered under a foreign name");
+            return Ok(());
         }
         sleep(Duration::from_millis(10)).await;
     }

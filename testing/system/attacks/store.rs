@@ -5,22 +5,21 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
+use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
-use quorate_client::router::command::{Delete, Operation, Put, USER_KEYS_MAX};
-use quorate_client::router::{ChangeOptions, Leases, ReadOptions};
+use quorate_client::router::command::{Delete, Get, Operation, Put, USER_KEYS_MAX};
 use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
-use quorate_harness::attacks::http2::{Api, FOE, Outcome, connect};
-use quorate_harness::attacks::web;
+use quorate_harness::attacks::http2::{Api, Ask, FOE, Outcome, connect};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClientId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
 use quorate_protocol::time::Millis;
 use quorate_transport::{KnownCluster, Link, Service};
-use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::foe::{Foe, txn_request};
 use crate::target::{Port, Target};
 use crate::{Attack, flood};
 
@@ -28,46 +27,49 @@ use crate::{Attack, flood};
 pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
 
 const NODE: &[Port] = &[Port::Node];
-const ETCD: &[Port] = &[Port::Direct(Api::Etcd)];
+const STORE: &[Port] = &[
+    Port::Direct(Api::Http),
+    Port::Caddy(Api::Http),
+    Port::Node,
+    Port::Direct(Api::Etcd),
+    Port::Caddy(Api::Etcd),
+];
 
 pub(crate) const ATTACKS: [Attack; 12] = [
     ("none", NODE, |_| pending().boxed_local()),
-    ("wrong-logins", ETCD, |it| wrong_logins(it).boxed_local()),
-    ("unauthenticated-bodies", ETCD, |it| unauthenticated_bodies(it).boxed_local()),
+    ("wrong-logins", Port::WEB, |it| wrong_logins(it).boxed_local()),
+    ("unauthenticated-bodies", Port::WEB, |it| unauthenticated_bodies(it).boxed_local()),
     ("waiting-reads", NODE, |it| waiting_reads(it).boxed_local()),
-    ("unread-responses", ETCD, |it| unread_responses(it).boxed_local()),
+    ("unread-responses", Port::WEB, |it| unread_responses(it).boxed_local()),
     ("stored-answers", NODE, |it| stored_answers(it).boxed_local()),
-    ("range-conditions", NODE, |it| range_conditions(it).boxed_local()),
-    ("large-conditions", NODE, |it| large_conditions(it).boxed_local()),
-    ("denied-revokes", NODE, |it| denied_revokes(it).boxed_local()),
-    ("leases", NODE, |it| leases(it).boxed_local()),
-    ("failing-deletes", NODE, |it| failing_deletes(it).boxed_local()),
+    // The HTTP API has no conditions on ranges.
+    ("range-conditions", STORE.split_at(2).1, |it| range_conditions(it).boxed_local()),
+    ("large-conditions", STORE, |it| large_conditions(it).boxed_local()),
+    ("denied-revokes", STORE, |it| denied_revokes(it).boxed_local()),
+    ("failing-deletes", STORE, |it| failing_deletes(it).boxed_local()),
+    // An expiry does not come from a port.
     ("expiring-leases", NODE, |it| expiring_leases(it).boxed_local()),
+    // This is last, because it leaves the attackers unable to grant another lease.
+    ("leases", STORE, |it| leases(it).boxed_local()),
 ];
 
-impl Target {
-    async fn alice(&self) -> Client {
-        quorate_harness::connect_as([&self.server], self.alice.clone()).await.unwrap()
+/// Sends a request over HTTP/1, on a new connection.
+async fn send(target: &Target, ask: &Ask) -> Option<TcpStream> {
+    let mut head = format!("{} {} HTTP/1.1\r\nHost: localhost\r\n", ask.method, ask.path);
+    for (name, value) in &ask.headers {
+        head += &format!("{name}: {value}\r\n");
     }
-
-    /// Sends a request to the etcd port, on a new connection.
-    async fn post(&self, path: &str, token: &str, body: &Value) -> Option<TcpStream> {
-        let body = body.to_string();
-        let request = format!(
-            "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let mut stream = connect(&self.etcd, FOE).await.ok()?;
-        stream.write_all(request.as_bytes()).await.ok()?;
-        Some(stream)
-    }
+    head += &format!("Content-Length: {}\r\n\r\n", ask.body.len());
+    let mut stream = connect(&target.address, FOE).await.ok()?;
+    stream.write_all(&[head.as_bytes(), &ask.body].concat()).await.ok()?;
+    Some(stream)
 }
 
 async fn wrong_logins(target: Target) -> Outcome<()> {
-    let login = json!({ "name": "carol", "password": "wrong" });
+    let mut login = target.api().guess("carol");
+    login.body.truncate(1_000);
     let guess = async |_| {
-        if let Some(mut stream) = target.post("auth/authenticate", "", &login).await {
+        if let Some(mut stream) = send(&target, &login).await {
             drop(stream.read_u8().await);
         }
     };
@@ -76,8 +78,9 @@ async fn wrong_logins(target: Target) -> Outcome<()> {
 
 /// Sends large request bodies without a login.
 async fn unauthenticated_bodies(target: Target) -> Outcome<()> {
-    let put = json!({ "key": "aw==", "value": "A".repeat(3 << 20) });
-    flood(16, async |_| drop(target.post("kv/put", "", &put).await)).await
+    let mut write = target.api().write("", "k", &vec![0; 2 << 20]);
+    write.headers.retain(|(name, _)| *name != "authorization");
+    flood(16, async |_| drop(send(&target, &write).await)).await
 }
 
 async fn waiting_reads(target: Target) -> Outcome<()> {
@@ -92,11 +95,11 @@ async fn waiting_reads(target: Target) -> Outcome<()> {
 }
 
 async fn unread_responses(target: Target) -> Outcome<()> {
-    let get = json!({ "request_range": web::key("app/large") });
-    let put = json!({ "request_put": web::key("app/hers") });
-    let txn = json!({ "success": [put, get, get, get, get] });
+    let mut txn = Txn::put("app/hers", "");
+    txn.then.extend(vec![Operation::Get(Get::of(Range::Key("app/large".into()))); 4]);
+    let txn = target.api().with_token(txn_request(target.api(), &txn), &target.carol_token);
     let ask = async |_| {
-        let _unread = target.post("kv/txn", &target.carol_token, &txn).await;
+        let _unread = send(&target, &txn).await;
         tokio::time::sleep(Duration::from_secs(10)).await;
     };
     flood(800, ask).await
@@ -105,7 +108,7 @@ async fn unread_responses(target: Target) -> Outcome<()> {
 /// Makes the store keep many responses. Each request uses a new client id, so that no response is ever confirmed and
 /// freed.
 async fn stored_answers(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
+    let alice = &Foe::connect(target).await?.alice;
     let token = alice.router().token(SHORT_TIMEOUT).await.unwrap();
     let ask = async |number: u64| {
         let token = Token { client: ClientId(number.into()), ..(&token).into() }.into();
@@ -120,55 +123,45 @@ async fn stored_answers(target: Target) -> Outcome<()> {
 }
 
 fn conditions(range: Range, count: usize) -> Txn {
-    let target = Compared::Value("other".into());
+    let target = Compared::Modified(Revision(0));
     let compare = Compare { range, relation: Relation::NotEqual, target };
     Txn { compares: vec![compare; count], ..Txn::default() }
 }
 
 /// Sends transactions with many range conditions, both as changes and as reads.
 async fn range_conditions(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
-    let txn = conditions(Range::prefix(&"app/many/".into()), 500);
+    let foe = Foe::connect(target).await?;
+    let txn = conditions(Range::prefix(&"app/many/".into()), 100);
     let ask = async |number: u64| match number % 2 {
-        0 => drop(alice.router().txn(txn.clone()).await),
-        _ => drop(alice.router().query(txn.clone(), ReadOptions::default()).await),
+        0 => foe.txn(&txn).await,
+        _ => foe.query(&txn).await,
     };
     flood(128, ask).await
 }
 
 /// Sends conditions on a value that is small when the conditions enter the log, but large when they are evaluated.
 async fn large_conditions(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
+    let foe = Foe::connect(target).await?;
     let txn = conditions(Range::Key("app/grows".into()), 60);
     let race = async |_| {
-        drop(alice.delete("app/grows").await);
-        let put = alice.write("app/grows", vec![b'x'; 1 << 20]);
-        drop(tokio::join!(put, join_all((0..255).map(|_| alice.router().txn(txn.clone())))));
+        drop(foe.alice.delete("app/grows").await);
+        let put = foe.alice.write("app/grows", vec![b'x'; 1 << 20]);
+        drop(tokio::join!(put, join_all((0..255).map(|_| foe.txn(&txn)))));
     };
     flood(1, race).await
 }
 
 async fn denied_revokes(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
-    flood(256, async |_| {
-        drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await);
-    })
-    .await
+    let foe = Foe::connect(target).await?;
+    flood(256, async |_| foe.revoke(LARGE_LEASE).await).await
 }
 
-/// Grants as many leases as Alice may have, and lists them.
+/// Grants as many leases as a user may have, and lists them.
 async fn leases(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
+    let foe = Foe::connect(target).await?;
     let ask = async |number: u64| match number % 8 {
-        0 => drop(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await),
-        _ => {
-            let grant = Command::Grant {
-                lease: LeaseId(1_000 + number),
-                ttl: Millis(3_600_000),
-                key: None,
-            };
-            drop(alice.router().command(grant, ChangeOptions::default()).await);
-        }
+        0 => foe.list_leases().await,
+        _ => foe.grant(LeaseId(1_000 + number)).await,
     };
     flood(256, ask).await
 }
@@ -185,27 +178,28 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
 /// Sends large deletes in transactions that fail at their last operation and are rolled back. The deletes alternate
 /// between two sizes: the maximum that is allowed for a user, and 100,000 keys.
 async fn failing_deletes(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
-    fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
-    let fails = Operation::Put(Put::touch("app/missing".into()));
+    let foe = Foe::connect(target).await?;
+    fill(&foe.alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
+    let fails =
+        Operation::Put(Put { lease: Some(LeaseId(9)), ..Put::of("app/k".into(), "".into()) });
     let delete = async |number| {
         let prefix = if number % 2 == 0 { "app/own/" } else { "app/many/" };
         let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));
-        drop(alice.router().txn(Txn::of([delete, fails.clone()])).await);
+        foe.txn(&Txn::of([delete, fails.clone()])).await;
     };
     flood(16, delete).await
 }
 
 /// Creates fifty leases that expire together, each with as many keys as a user may attach.
 async fn expiring_leases(target: Target) -> Outcome<()> {
-    let alice = target.alice().await;
+    let alice = &Foe::connect(target).await?.alice;
     let leases = (1_000_000_000..1_000_000_050).map(LeaseId);
     for lease in leases.clone() {
         let grant = Command::Grant { lease, ttl: Millis(20_000), key: None };
         alice.router().command(grant, ChangeOptions::default()).await.unwrap();
     }
     let fill_one = async |lease: LeaseId| {
-        fill(&alice, &format!("app/{lease}/"), USER_KEYS_MAX as u32, lease).await;
+        fill(alice, &format!("app/{lease}/"), USER_KEYS_MAX as u32, lease).await;
     };
     join_all(leases.map(fill_one)).await;
     pending().await

@@ -1,5 +1,6 @@
 //! The attacked cluster, and the ways to reach it.
 
+use std::cell::OnceCell;
 use std::process::Command;
 
 use quorate_admin::Operator;
@@ -11,12 +12,15 @@ use quorate_harness::attacks::web;
 use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, succeeds, wait_until};
 use quorate_protocol::rpc::kv::Role;
 
+use crate::ledger::Ledger;
+
 /// A port of the attacked machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Server,
     Node,
     Mqtt,
+    Ledger,
     Direct(Api),
     /// Caddy speaks HTTP/2 on both sides, so that its clients share connections to the machine.
     Caddy(Api),
@@ -30,10 +34,12 @@ impl Port {
         Self::Caddy(Api::Etcd),
     ];
 
+    pub(crate) const ETCD: &[Self] = &[Self::Direct(Api::Etcd), Self::Caddy(Api::Etcd)];
+
     pub(crate) fn api(self) -> Option<Api> {
         match self {
             Self::Direct(api) | Self::Caddy(api) => Some(api),
-            Self::Server | Self::Node | Self::Mqtt => None,
+            Self::Server | Self::Node | Self::Mqtt | Self::Ledger => None,
         }
     }
 
@@ -54,11 +60,12 @@ pub(crate) struct Target {
     pub(crate) address: String,
     pub(crate) server: String,
     pub(crate) node: String,
-    pub(crate) etcd: String,
     pub(crate) alice: Credentials,
     pub(crate) bob: Credentials,
     pub(crate) bob_token: String,
     pub(crate) carol_token: String,
+    /// Bob's credentials and client, if the port is a ledger's.
+    pub(crate) ledger: Option<(Credentials, quorate_ledger::Ledger)>,
 }
 
 impl Target {
@@ -73,6 +80,7 @@ pub(crate) struct Cluster {
     /// For each machine, Caddy's addresses for the HTTP and the etcd port.
     proxies: Vec<[String; 2]>,
     _caddy: Daemon,
+    ledger: OnceCell<Ledger>,
     container: Option<String>,
 }
 
@@ -100,7 +108,14 @@ impl Cluster {
         first.run_ok("root", &["user", "add", "carol"]);
         first.run_ok("root", &["user", "grant", "carol", "app"]);
         let proxies: Vec<_> = machines.iter().map(|_| [free_address(), free_address()]).collect();
-        Self { _caddy: start_caddy(&machines, &proxies), machines, mqtt, proxies, container }
+        Self {
+            _caddy: start_caddy(&machines, &proxies),
+            machines,
+            mqtt,
+            proxies,
+            ledger: OnceCell::new(),
+            container,
+        }
     }
 
     /// Returns a port of the coordinator's machine.
@@ -110,7 +125,14 @@ impl Cluster {
             if status.unwrap().role != Role::Coordinator {
                 continue;
             }
+            let mut ledger = None;
             let address = match port {
+                Port::Ledger => {
+                    let (address, bob, client) =
+                        self.ledger.get_or_init(Ledger::start).first_machine();
+                    ledger = Some((bob, client));
+                    &address.clone()
+                }
                 Port::Server => &machine.server,
                 Port::Node => &machine.node,
                 Port::Mqtt => &self.mqtt[at],
@@ -123,7 +145,7 @@ impl Cluster {
                 address: address.clone(),
                 server: machine.server.clone(),
                 node: machine.node.clone(),
-                etcd: machine.etcd.clone(),
+                ledger,
                 alice: machine.credentials("alice"),
                 bob: machine.credentials("bob"),
                 bob_token: web::token(&machine.etcd, "bob", PASSWORD),
@@ -136,7 +158,11 @@ impl Cluster {
     /// Returns a function that reads the memory use of each machine.
     pub(crate) fn memory(&self) -> impl Fn() -> Vec<u64> + use<> {
         let pids: Vec<u32> = match &self.container {
-            None => self.machines.iter().map(Machine::pid).collect(),
+            None => {
+                let ledger = self.ledger.get().into_iter().flat_map(|it| &it.machines);
+                let ledger = ledger.map(|it| it.process().pid());
+                self.machines.iter().map(Machine::pid).chain(ledger).collect()
+            }
             Some(name) => {
                 let inspect = ["inspect", "--format", "{{.State.Pid}}", name];
                 vec![succeeds(Command::new("docker").args(inspect)).trim().parse().unwrap()]

@@ -53,7 +53,7 @@ impl Ask {
         }
     }
 
-    fn post(path: &str, body: &Value) -> Self {
+    pub fn post(path: &str, body: &Value) -> Self {
         let headers = vec![("content-type", "application/json".to_owned())];
         Self { headers, body: body.to_string().into(), ..Self::new("POST", path) }
     }
@@ -140,7 +140,7 @@ pub enum Api {
 }
 
 impl Api {
-    fn with_token(self, ask: Ask, token: &str) -> Ask {
+    pub fn with_token(self, ask: Ask, token: &str) -> Ask {
         ask.authorized(if self == Self::Http {
             format!("Bearer {token}")
         } else {
