@@ -244,7 +244,7 @@ impl Routes {
                 }
                 Err(error) => error,
             };
-            let is_verdict = matches!(error, RelayedError::Target(_));
+            let is_verdict = error.is_about_target();
             if let Some(error) = self.note_failure(to, way, error, &mut failures) {
                 return Err(error);
             }
@@ -356,7 +356,7 @@ impl Routes {
             (RouteChoice::Relay(relay, _), error) => {
                 let does_not_relay = matches!(error, RelayedError::NoRelay(_));
                 self.state.lock().note_failed_relay(&relay, does_not_relay);
-                failures.verdicts += usize::from(matches!(error, RelayedError::Target(_)));
+                failures.verdicts += usize::from(error.is_about_target());
                 let is_informative = |error: &RelayedError| {
                     !matches!(error, RelayedError::Relay(_) | RelayedError::NoRelay(_))
                 };
@@ -504,7 +504,7 @@ impl Failures {
         let is_telling =
             |it: &ConnectError| !it.is_rejection() || matches!(it, ConnectError::NotServed { .. });
         // Both routes have reached the process, and it cannot be talked to.
-        let is_rejected = matches!(error, RelayedError::EndToEnd(ConnectError::Rejected(_)));
+        let is_rejected = matches!(error, RelayedError::TargetRejected(_));
         match self.direct {
             Some(direct @ ConnectError::Rejected(_)) if is_rejected => direct,
             Some(direct) if !is_outside && !is_busy && is_telling(&direct) => direct,

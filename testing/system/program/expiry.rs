@@ -78,7 +78,7 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
 
     // On another machine, its own address is enough to learn that the first one is running.
     wait_until("the machine is reported as rejected", || {
-        let args = ["status", "--tls", "quorate-certs/m1", "--server", &fleet.addresses[1]];
+        let args = ["status", "--tls", "quorate-certs/root", "--server", &fleet.addresses[1]];
         stdout(&fleet.run(&args)).contains("[machine_rejected]")
     });
 

@@ -219,7 +219,7 @@ impl Shared {
         let counter = match &connected {
             Ok(_) => &self.counters.relayed,
             Err(Refusal::Busy) => &self.counters.refused,
-            Err(Refusal::UnknownTarget | Refusal::Unreachable(_)) => &self.counters.failed,
+            Err(_) => &self.counters.failed,
         };
         counter.fetch_add(1, Ordering::Relaxed);
         let answer = encode(&connected.as_ref().map(drop));
@@ -262,7 +262,7 @@ impl Shared {
         let mut moved = std::pin::pin!(moved);
         address = tokio::select! {
             reached = self.reach(&address, target.cluster, client) => match reached {
-                Err(refusal @ Refusal::Unreachable(_)) => {
+                Err(refusal @ (Refusal::Unreachable(_) | Refusal::Rejected(_))) => {
                     timeout(MOVE_TIMEOUT, moved).await.map_err(|_| refusal)?
                 }
                 reached => return reached,
@@ -295,11 +295,17 @@ impl Shared {
             let _turn = dials.take(Source::of(client.ip())).await;
             dial::open(dial, Leg::WithRequest(&request)).await
         };
-        let why = match timeout(DIAL_TIMEOUT, dialing).await {
-            Ok(Ok((socket, _))) => return Ok(into_tcp(socket)),
-            Ok(Err(error)) => error.to_string().chars().take(REASON_CHARS_MAX).collect(),
-            Err(_) => format!("no response from {address} within {} ms", DIAL_TIMEOUT.as_millis()),
-        };
-        Err(Refusal::Unreachable(why))
+        let shorten = |why: String| why.chars().take(REASON_CHARS_MAX).collect();
+        match timeout(DIAL_TIMEOUT, dialing).await {
+            Ok(Ok((socket, _))) => Ok(into_tcp(socket)),
+            Ok(Err(error @ dial::ConnectError::Rejected(_))) => {
+                Err(Refusal::Rejected(shorten(error.to_string())))
+            }
+            Ok(Err(error)) => Err(Refusal::Unreachable(shorten(error.to_string()))),
+            Err(_) => Err(Refusal::Unreachable(format!(
+                "no response from {address} within {} ms",
+                DIAL_TIMEOUT.as_millis()
+            ))),
+        }
     }
 }

@@ -62,9 +62,20 @@ pub enum RelayedError {
     /// The relay could not reach the target. This does not prove that the target is down.
     #[error("{0}")]
     Target(String),
+    /// The relay reached the target's address, but their handshake was rejected.
+    #[error("{0}")]
+    TargetRejected(String),
     /// The handshake with the target failed, as it would on a direct connection.
     #[error(transparent)]
     EndToEnd(ConnectError),
+}
+
+impl RelayedError {
+    /// Returns whether the relay works, and has tried the target.
+    #[must_use]
+    pub fn is_about_target(&self) -> bool {
+        matches!(self, Self::Target(_) | Self::TargetRejected(_))
+    }
 }
 
 /// The process that a client wants to reach. The client sends this directly after its hello.
@@ -80,6 +91,7 @@ pub(crate) enum Refusal {
     Busy,
     UnknownTarget,
     Unreachable(String),
+    Rejected(String),
 }
 
 impl<'a> Dial<'a> {
@@ -158,6 +170,9 @@ async fn attempt(
             dial.hello.cluster
         )),
         Refusal::Unreachable(why) => unreachable(why),
+        Refusal::Rejected(why) => {
+            RelayedError::TargetRejected(format!("{relay} cannot reach {name}: {why}"))
+        }
     })?;
 
     let to_target = Dial { requires_cluster: true, ..dial };

@@ -159,7 +159,7 @@ async fn only_a_machine_of_the_named_cluster_is_a_target() {
         let members: Vec<_> = impostors.iter().map(|it| relay.add(&it.address)).collect();
         for (impostor, member) in impostors.iter().zip(&members) {
             let outcome = relay.relay(&authority.root(), (HOME, member), Service::Kv).await;
-            assert!(matches!(outcome, Err(RelayedError::Target(_))), "{outcome:?}");
+            assert!(outcome.as_ref().is_err_and(RelayedError::is_about_target), "{outcome:?}");
             assert!(impostor.relayed.lock().is_empty());
         }
     }
