@@ -28,7 +28,7 @@ errors! {
     sort_too_large: ResourceExhausted, "etcdserver: the range has too many keys to sort or \
         filter; read it in pages, in key order";
     answer_too_large: ResourceExhausted, "etcdserver: a transaction or a delete may return at \
-        most 16 MiB and scan at most 512 MiB; nothing was changed; read the keys with a separate \
+        most 16 MiB and scan at most 256 MiB; nothing was changed; read the keys with a separate \
         range request";
     no_majority: Unavailable, "etcdserver: no leader";
     bad_transferee: FailedPrecondition, "etcdserver: bad leader transferee";

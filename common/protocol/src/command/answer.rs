@@ -20,7 +20,7 @@ pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// The approximate limit on the record bytes that the conditions and reads of one transaction scan, including records
 /// that are not returned. Each record lookup also counts towards the limit: see G-10 in `docs/internals/guarantees.md`.
-pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
+pub const SCANNED_BYTES_MAX: u64 = 256 << 20;
 
 /// The maximum number of leases per user. Root has no limit.
 pub const LEASES_OF_USER_MAX: usize = 100_000;

@@ -6,7 +6,7 @@
 //! * `hub`: holds the broker behind a lock, and carries out its effects.
 //! * `limits`: derives the broker's limits from the settings.
 //! * `runs`: runs successive brokers, each with its own lease and feed.
-//! * `readiness`: the broker's part of `/readyz`.
+//! * `readiness`: reports the broker's findings.
 //! * `login`: authenticates devices.
 //! * `device_authority`: restricts the logins with certificates of a separate authority.
 //! * `websocket`, `wire`: read and write the bytes of a connection.
