@@ -75,7 +75,7 @@ pub fn take_range(fields: &Json) -> Option<Range> {
         .or_else(|| Some(Range::Span(key("from")?, key("to"))))
 }
 
-/// The names of all fields that [`item_json`] can write.
+/// The names of all fields that [`item_json`] can write for a permanent key.
 pub(crate) const ITEM_FIELDS: [&str; 8] = [
     "key",
     "key_base64",
@@ -99,6 +99,8 @@ struct ItemJson<'a> {
     headers_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
 }
 
 /// Converts a key, and optionally its value, to the JSON format of backups and the command line.
@@ -111,7 +113,8 @@ pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
         revision: item.modified.0,
         created: item.created.0,
         headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
-        lease: (item.lease != LeaseId::NONE).then(|| item.lease.to_string()),
+        lease: (item.lease != LeaseId::NONE && item.ttl.is_none()).then(|| item.lease.to_string()),
+        ttl_ms: item.ttl.map(|ttl| ttl.0),
     })
 }
 

@@ -3,21 +3,24 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_protocol::command::{CursorName, Delete, Get, Operation, Put, Range, Txn, TxnResult};
-use quorate_protocol::ids::Revision;
+use quorate_protocol::command::{
+    Add, CommandError, CursorName, Delete, Get, Item, Lifetime, Operation, OperationResult, Put,
+    Range, Txn, TxnResult,
+};
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::connect::ConnectOptions;
 use crate::cursor::CursorReader;
-use crate::data::{Keys, Record, to_json};
+use crate::data::{Change, Keys, Record, TimeToLive, to_json};
 use crate::error::{ConnectError, Error};
 use crate::lease::Lease;
 use crate::lock::{Election, Lock};
 use crate::options::{Consistency, WatchOptions, WriteOptions};
 use crate::requester::Requester;
-use crate::router::{Changes, Listing, ReadOptions, Router};
+use crate::router::{Changes, Leases, Listing, ReadOptions, Router};
 use crate::streams::{List, Watch};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, time_left};
 use crate::token::Token;
@@ -116,7 +119,7 @@ impl Client {
         self.write(key, value).await
     }
 
-    /// Writes a value with a lease, a condition or a token.
+    /// Writes a value with a TTL, a lease, a condition or a token.
     pub async fn write_with(
         &self,
         key: impl Into<Key>,
@@ -124,8 +127,74 @@ impl Client {
         options: WriteOptions,
     ) -> Result<Revision, Error> {
         let key = key.into();
-        let put = Put { lease: Some(options.lease_id()), ..Put::of(key.clone(), value.into()) };
+        let put = Put { lifetime: options.lifetime(), ..Put::of(key.clone(), value.into()) };
         Ok(self.apply_with(&key, Operation::Put(put), options).await?.revision)
+    }
+
+    /// Atomically adds to a counter, and returns its new value. A missing key counts as zero, and gets the time to live
+    /// `ttl`. An existing key keeps its TTL.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Failed`] if the value is not a decimal integer, or if the sum overflows.
+    pub async fn add(
+        &self,
+        key: impl Into<Key>,
+        amount: i64,
+        ttl: Option<Duration>,
+    ) -> Result<i64, Error> {
+        let add = Add { key: key.into(), amount, ttl: ttl.map(Into::into) };
+        match self.apply(Txn::of([Operation::Add(add)])).await?.results[..] {
+            [OperationResult::Add(sum)] => Ok(sum),
+            _ => Err(Error::mismatch()),
+        }
+    }
+
+    /// Gives a key a new time to live, and keeps its value. Returns whether the key exists.
+    pub async fn expire(&self, key: impl Into<Key>, ttl: Duration) -> Result<bool, Error> {
+        self.set_lifetime(key.into(), Lifetime::Ttl(ttl.into())).await
+    }
+
+    /// Removes the TTL or the lease of a key, so that it does not expire. Returns whether the key exists.
+    pub async fn keep(&self, key: impl Into<Key>) -> Result<bool, Error> {
+        self.set_lifetime(key.into(), Lifetime::PERMANENT).await
+    }
+
+    /// Returns how long a key lives at least, unless it is changed or its lease is renewed.
+    pub async fn ttl(&self, key: impl Into<Key>) -> Result<TimeToLive, Error> {
+        let get = Get { keys_only: true, ..Get::of(Range::Key(key.into())) };
+        let mut ended = LeaseId::NONE;
+        loop {
+            let (mut got, _) =
+                self.router().get(get.clone(), self.requester.read_options()).await?;
+            let Some(Item { key, lease, .. }) = got.items.pop() else {
+                return Ok(TimeToLive::NoKey);
+            };
+            if lease == LeaseId::NONE {
+                return Ok(TimeToLive::Permanent);
+            }
+            if lease == ended {
+                // The key has expired, and is about to be deleted.
+                return Ok(TimeToLive::NoKey);
+            }
+            match Leases::of_key(self.router(), &key).ends(lease, self.requester.timeout).await? {
+                Some(ends) => return Ok(TimeToLive::Remaining(time_left(ends))),
+                // A write may have replaced the TTL since the read.
+                None => ended = lease,
+            }
+        }
+    }
+
+    /// Returns the past changes of a key, oldest first, as far back as the history is retained.
+    pub async fn history(&self, key: impl Into<Key>) -> Result<Vec<Change>, Error> {
+        let key = key.into();
+        let now = self.router().query(Txn::get(&key), self.read_options()).await?.result;
+        let mut all = Vec::new();
+        let collect = |changes: Vec<_>| {
+            all.extend(changes.into_iter().map(Change::from));
+            Ok::<_, Error>(())
+        };
+        Changes::history(self.router(), &key, &now, collect).await?;
+        Ok(all)
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -292,6 +361,13 @@ impl Client {
 
     async fn apply(&self, txn: Txn) -> Result<TxnResult, Error> {
         Ok(self.router().txn_with(txn, self.requester.change_options()).await?.result)
+    }
+
+    async fn set_lifetime(&self, key: Key, lifetime: Lifetime) -> Result<bool, Error> {
+        match self.apply(Txn::of([Operation::Put(Put { lifetime, ..Put::touch(key) })])).await {
+            Err(Error::Failed(CommandError::NoKey { .. })) => Ok(false),
+            applied => applied.map(|_| true),
+        }
     }
 
     async fn apply_with(

@@ -98,6 +98,17 @@ impl Record {
     }
 }
 
+/// The result of [`Client::ttl`](crate::Client::ttl).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeToLive {
+    /// The key does not exist.
+    NoKey,
+    /// The key does not expire.
+    Permanent,
+    /// The key expires after this time.
+    Remaining(Duration),
+}
+
 /// One change of a key, or one published event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change(KeyChange);

@@ -36,7 +36,7 @@ pub use address::{BadAddress, DEFAULT_PORT, parse_address};
 pub use client::Client;
 pub use connect::{ConnectOptions, REFUSALS_TIMEOUT};
 pub use cursor::{CursorReader, Delivery};
-pub use data::{Change, ChangeKind, Keys, Record};
+pub use data::{Change, ChangeKind, Keys, Record, TimeToLive};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, ErrorKind};
 pub use lease::Lease;
 pub use lock::{Election, Leader, Lock, Loss};

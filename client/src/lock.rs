@@ -83,7 +83,7 @@ impl Election {
         let value = value.into();
         let mut lease = Lease::grant(requester, ttl, |lease| Some(key_of(lease))).await?;
         let key = key_of(lease.id());
-        let put = Operation::Put(Put { lease: Some(lease.id()), ..Put::of(key.clone(), value) });
+        let put = Operation::Put(Put::of(key.clone(), value).with_lease(lease.id()));
         let turn = async {
             let written =
                 requester.router.txn_with(Txn::of([put]), requester.change_options()).await?;

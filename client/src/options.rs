@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{Compare, Get, Operation, Range, Relation, Target, Txn};
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::command::{Compare, Get, Lifetime, Operation, Range, Relation, Target, Txn};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 
 use crate::lease::Lease;
@@ -45,7 +45,7 @@ impl Consistency {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct WriteOptions {
-    lease: LeaseId,
+    lifetime: Option<Lifetime>,
     /// The revision that the key must have. Zero means that the key must not exist.
     revision: Option<Revision>,
     change: ChangeOptions,
@@ -54,7 +54,13 @@ pub struct WriteOptions {
 impl WriteOptions {
     /// Attaches the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease: &Lease) -> Self {
-        self.lease = lease.id();
+        self.lifetime = Some(Lifetime::Lease(lease.id()));
+        self
+    }
+
+    /// Deletes the key after this time to live, unless it is written again before.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.lifetime = Some(Lifetime::Ttl(ttl.into()));
         self
     }
 
@@ -84,8 +90,8 @@ impl WriteOptions {
         self
     }
 
-    pub(crate) fn lease_id(&self) -> LeaseId {
-        self.lease
+    pub(crate) fn lifetime(&self) -> Lifetime {
+        self.lifetime.unwrap_or(Lifetime::PERMANENT)
     }
 
     /// Builds the transaction for `operation`. If the condition fails, the transaction reads the key instead.

@@ -10,12 +10,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_protocol::command::{
-    Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
-    Txn,
+    CommandError, Compare, Delete, Get, Item, Lifetime, Operation, OperationResult, Publish, Put,
+    Range, Relation, Target, Txn, parse_counter,
 };
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::record::{Key, Value};
 use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;
@@ -61,7 +62,7 @@ struct Recorded {
     /// Whether the revision of a read has been compacted.
     is_outdated: bool,
     /// The buffered writes; `None` deletes the key.
-    written: BTreeMap<Key, Option<(Value, LeaseId)>>,
+    written: BTreeMap<Key, Option<(Value, Lifetime)>>,
     published: Vec<Publish>,
     /// The conditions that the required locks are still held.
     held: Vec<Compare>,
@@ -120,11 +121,7 @@ impl Transaction {
     /// # Errors
     /// Fails if the read fails. Return the error from your code to abort the transaction.
     pub async fn read(&self, key: impl Into<Key>) -> Result<Option<Value>, Error> {
-        let key = key.into();
-        if let Some(written) = self.0.recorded.lock().written.get(&key) {
-            return Ok(written.as_ref().map(|(value, _)| value.clone()));
-        }
-        Ok(self.fetch(Range::Key(key)).await?.pop().map(|item| item.value))
+        Ok(self.read_with_lifetime(key.into()).await?.map(|(value, _)| value))
     }
 
     /// Like [`read`](Self::read), but parses the value as JSON.
@@ -152,7 +149,7 @@ impl Transaction {
 
     /// Writes a key when the transaction commits.
     pub fn write(&self, key: impl Into<Key>, value: impl Into<Value>) {
-        self.buffer(key.into(), Some((value.into(), LeaseId::NONE)));
+        self.buffer(key.into(), Some((value.into(), Lifetime::PERMANENT)));
     }
 
     /// Like [`write`](Self::write), but serializes the value as JSON.
@@ -170,7 +167,51 @@ impl Transaction {
 
     /// Like [`write`](Self::write), but the key is deleted when the lease expires or is revoked.
     pub fn write_leased(&self, key: impl Into<Key>, value: impl Into<Value>, lease: &Lease) {
-        self.buffer(key.into(), Some((value.into(), lease.id())));
+        self.buffer(key.into(), Some((value.into(), Lifetime::Lease(lease.id()))));
+    }
+
+    /// Like [`write`](Self::write), but the key is deleted after this time to live.
+    pub fn write_with_ttl(&self, key: impl Into<Key>, value: impl Into<Value>, ttl: Duration) {
+        self.buffer(key.into(), Some((value.into(), Lifetime::Ttl(ttl.into()))));
+    }
+
+    /// Like [`Client::add`](crate::Client::add). The counter is read now, and written when the transaction commits.
+    pub async fn add(
+        &self,
+        key: impl Into<Key>,
+        amount: i64,
+        ttl: Option<Duration>,
+    ) -> Result<i64, Error> {
+        let key = key.into();
+        let (old, lifetime) = match self.read_with_lifetime(key.clone()).await? {
+            Some((value, lifetime)) => (parse_counter(value.as_bytes()), lifetime),
+            None => (Some(0), Lifetime::of_ttl(ttl)),
+        };
+        let old =
+            old.ok_or_else(|| Error::Failed(CommandError::NotANumber { key: key.clone() }))?;
+        let sum = old.checked_add(amount);
+        let sum = sum.ok_or_else(|| Error::Failed(CommandError::Overflow { key: key.clone() }))?;
+        self.buffer(key, Some((sum.to_string().into(), lifetime)));
+        Ok(sum)
+    }
+
+    /// Gives a key a new time to live when the transaction commits. Returns whether the key exists.
+    pub async fn expire(&self, key: impl Into<Key>, ttl: Duration) -> Result<bool, Error> {
+        self.set_lifetime(key.into(), Lifetime::Ttl(ttl.into())).await
+    }
+
+    /// Removes the TTL or the lease of a key when the transaction commits. Returns whether the key exists.
+    pub async fn keep(&self, key: impl Into<Key>) -> Result<bool, Error> {
+        self.set_lifetime(key.into(), Lifetime::PERMANENT).await
+    }
+
+    /// Deletes `keys` when the transaction commits, and returns their number. Each counts as one operation.
+    pub async fn delete_all(&self, keys: Keys) -> Result<u64, Error> {
+        let all = self.list(keys).await?;
+        for (key, _) in &all {
+            self.delete(key);
+        }
+        Ok(all.len() as u64)
     }
 
     /// Deletes a key when the transaction commits.
@@ -188,7 +229,21 @@ impl Transaction {
         self.0.recorded.lock().held.push(lock.held_condition());
     }
 
-    fn buffer(&self, key: Key, written: Option<(Value, LeaseId)>) {
+    /// Reads a key. Also returns the lifetime with which a new value would expire at the same time.
+    async fn read_with_lifetime(&self, key: Key) -> Result<Option<(Value, Lifetime)>, Error> {
+        if let Some(written) = self.0.recorded.lock().written.get(&key) {
+            return Ok(written.clone());
+        }
+        Ok(self.fetch(Range::Key(key)).await?.pop().map(|item| (item.value, Lifetime::Unchanged)))
+    }
+
+    async fn set_lifetime(&self, key: Key, lifetime: Lifetime) -> Result<bool, Error> {
+        let Some(value) = self.read(key.clone()).await? else { return Ok(false) };
+        self.buffer(key, Some((value, lifetime)));
+        Ok(true)
+    }
+
+    fn buffer(&self, key: Key, written: Option<(Value, Lifetime)>) {
         self.0.recorded.lock().written.insert(key, written);
     }
 
@@ -331,9 +386,9 @@ impl Transaction {
     }
 }
 
-fn write_operation((key, written): (Key, Option<(Value, LeaseId)>)) -> Operation {
+fn write_operation((key, written): (Key, Option<(Value, Lifetime)>)) -> Operation {
     match written {
-        Some((value, lease)) => Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) }),
+        Some((value, lifetime)) => Operation::Put(Put { lifetime, ..Put::of(key, value) }),
         None => Operation::Delete(Delete::of(Range::Key(key))),
     }
 }

@@ -1,13 +1,17 @@
-//! Expires leases. Every node stores the leases, but only the coordinator tracks their remaining time.
+//! Expires leases. Every node stores the leases, but only the coordinator tracks the time of those that are renewed.
 //!
 //! A new coordinator resets every lease to its full TTL, because it does not know which keepalives its predecessor
 //! confirmed. A membership change does not reset leases. A lease holder measures time from when it *sent* its last
 //! keepalive, so it never considers a lease valid for longer than the coordinator does.
+//!
+//! A key's TTL is never renewed, so each node's store knows its deadline, and a failover does not reset it. It appears
+//! here only once it has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::command::Command;
+use quorate_protocol::command::{Command, CommandError};
 use quorate_protocol::ids::{Index, LeaseId};
+use quorate_protocol::rpc::kv::KeepAliveReply;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
@@ -27,12 +31,15 @@ struct Lease {
 pub(super) struct Leases {
     known: BTreeMap<LeaseId, Lease>,
     by_expiry: BTreeSet<(Moment, LeaseId)>,
+    /// The TTLs that ended before this time have been taken from the store.
+    ttls_taken_until: Moment,
 }
 
 impl Leases {
     /// Updates a lease from the local state, after an entry that may have granted or revoked it.
     pub(super) fn learn(&mut self, now: Moment, id: LeaseId, store: Option<&Store>) {
         let state = store.and_then(|store| store.lease(id));
+        let is_ttl = state.is_some_and(quorate_store::Lease::is_ttl);
         let state = state.map(|lease| (lease.granted_at, lease.ttl));
         let known = self.known.get(&id).copied();
         if known.map(|lease| lease.granted_at) == state.map(|(granted_at, _)| granted_at) {
@@ -48,23 +55,37 @@ impl Leases {
             self.by_expiry.remove(&(lease.expires, id));
             self.known.remove(&id);
         }
-        if let Some((granted_at, ttl)) = state {
+        if let Some((granted_at, ttl)) = state.filter(|_| !is_ttl) {
             let expires = now + ttl;
             self.known.insert(id, Lease { granted_at, ttl, expires, is_ending: false });
             self.by_expiry.insert((expires, id));
         }
     }
 
-    /// Returns the remaining time of a lease, or `None` if it has expired or was revoked. `renew` first resets the
-    /// lease to its full TTL.
-    pub(super) fn time_left(&mut self, now: Moment, id: LeaseId, renew: bool) -> Option<Millis> {
-        let lease = self.known.get_mut(&id).filter(|lease| !lease.is_ending)?;
-        if renew {
-            self.by_expiry.remove(&(lease.expires, id));
-            lease.expires = now + lease.ttl;
-            self.by_expiry.insert((lease.expires, id));
-        }
-        Some(lease.expires.since(now))
+    /// Returns the remaining time of a lease. `renew` first resets the lease to its full TTL.
+    pub(super) fn keep_alive(
+        &mut self,
+        now: Moment,
+        id: LeaseId,
+        renew: bool,
+        store: &Store,
+    ) -> KeepAliveReply {
+        let expires = match (store.ttl_deadline(id), self.known.get_mut(&id)) {
+            (Some(_), _) if renew => {
+                return KeepAliveReply::Failed(CommandError::LeaseIsTtl { lease: id });
+            }
+            (Some(deadline), None) => deadline,
+            (_, Some(lease)) if !lease.is_ending => {
+                if renew {
+                    self.by_expiry.remove(&(lease.expires, id));
+                    lease.expires = now + lease.ttl;
+                    self.by_expiry.insert((lease.expires, id));
+                }
+                lease.expires
+            }
+            _ => return KeepAliveReply::Gone,
+        };
+        KeepAliveReply::Alive { ttl: expires.since(now) }
     }
 
     pub(super) fn expiry_of(&self, id: LeaseId) -> Option<Moment> {
@@ -77,7 +98,14 @@ impl Leases {
     }
 
     /// Returns the expired leases, each with the command that revokes it.
-    pub(super) fn expired(&mut self, now: Moment) -> Vec<(LeaseId, Command)> {
+    pub(super) fn expired(
+        &mut self,
+        now: Moment,
+        store: Option<&Store>,
+    ) -> Vec<(LeaseId, Command)> {
+        if let Some(store) = store {
+            self.take_expired_ttls(now, store);
+        }
         let mut commands = Vec::new();
         while let Some((expires, id)) = self.by_expiry.first().copied()
             && now >= expires
@@ -90,6 +118,17 @@ impl Leases {
             }
         }
         commands
+    }
+
+    fn take_expired_ttls(&mut self, now: Moment, store: &Store) {
+        for (expires, id) in store.ttls_from(self.ttls_taken_until).take_while(|(at, _)| *at < now)
+        {
+            let &quorate_store::Lease { granted_at, ttl, .. } =
+                store.lease(id).expect("it has a deadline");
+            self.known.insert(id, Lease { granted_at, ttl, expires, is_ending: false });
+            self.by_expiry.insert((expires, id));
+        }
+        self.ttls_taken_until = now;
     }
 }
 
@@ -109,12 +148,12 @@ mod tests {
         let mut leases = Leases::default();
         leases.learn(Moment(0), lease, Some(&store));
         let now = Moment(0) + ttl;
-        assert_eq!(leases.expired(now).len(), 1);
+        assert_eq!(leases.expired(now, None).len(), 1);
 
         // A lock has blocked the revoke, so the state still has the lease.
         leases.learn(now, lease, Some(&store));
-        assert_eq!(leases.time_left(now, lease, true), None);
-        assert!(leases.expired(now).is_empty());
-        assert_eq!(leases.expired(now + REVOKE_AGAIN_AFTER).len(), 1);
+        assert_eq!(leases.keep_alive(now, lease, true, &store), KeepAliveReply::Gone);
+        assert!(leases.expired(now, None).is_empty());
+        assert_eq!(leases.expired(now + REVOKE_AGAIN_AFTER, None).len(), 1);
     }
 }

@@ -488,7 +488,7 @@ impl Core {
         }
         self.repeat_rounds(step, &header);
         let history = self.history.compact(step.now, step.replica, &self.settings);
-        for (lease, revoke) in self.leases.expired(step.now) {
+        for (lease, revoke) in self.leases.expired(step.now, step.replica.store) {
             self.orderer.expire_lease(lease, revoke, step.replica.store);
         }
         self.orderer.own.extend(history);

@@ -382,7 +382,9 @@ fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(),
             if footprint.grows { patterns.check_key(key) } else { patterns.check_key_size(key) };
         checked.map_err(|why| invalid(format!("invalid key: {why}")))?;
     }
-    if let Some(value) = footprint.value {
+    // The sum of an `Add` is not known yet, so its amount stands for it.
+    let amount = footprint.amount.map(|amount| amount.unsigned_abs().to_string().into());
+    if let Some(value) = footprint.value.or(amount.as_ref()) {
         patterns.check_value(value).map_err(|why| Refused::InvalidValue {
             why: format!("invalid value: {why}"),
             is_too_large: patterns.is_too_large(value),

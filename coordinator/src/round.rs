@@ -264,10 +264,7 @@ impl Round {
                         if let Err(error) = store.owns_key(key.as_ref()) {
                             return KvResponse::KeepAlive(KeepAliveReply::Failed(error));
                         }
-                        let left = leases.time_left(now, *lease, *renew);
-                        KvResponse::KeepAlive(
-                            left.map_or(KeepAliveReply::Gone, |ttl| KeepAliveReply::Alive { ttl }),
-                        )
+                        KvResponse::KeepAlive(leases.keep_alive(now, *lease, *renew, store))
                     })
                 }
                 Query::Confirm(_) => {

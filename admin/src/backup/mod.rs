@@ -13,8 +13,8 @@
 //! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
 //! Its first line lists their ranges in the field `unavailable`.
 //!
-//! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
-//! the lease's TTL is unknown. Format 1, which releases 1.x could write, is a subset of format 2.
+//! A key with headers has the field `headers_base64`. A key with a TTL has `ttl_ms`. A key with a lease has `lease`
+//! too, and is omitted if the lease's TTL is unknown. Format 1, which releases 1.x could write, is a subset of format 2.
 
 mod cursors;
 mod writer;
@@ -326,8 +326,9 @@ impl Backup {
         if known.len() < LEASES_MAX {
             return Ok(());
         }
-        let is_unknown =
-            |item: &&Item| item.lease != LeaseId::NONE && !known.contains_key(&item.lease);
+        let is_unknown = |item: &&Item| {
+            item.lease != LeaseId::NONE && item.ttl.is_none() && !known.contains_key(&item.lease)
+        };
         let unknown: BTreeMap<_, _> =
             items.iter().filter(is_unknown).map(|it| (it.lease, it.key.clone())).collect();
         let client = &self.client;

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 
 use quorate_protocol::access::AccessChange;
-use quorate_protocol::command::{Put, Range};
+use quorate_protocol::command::{Lifetime, Put, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
@@ -110,11 +110,14 @@ impl<R: BufRead> BackupReader<R> {
             }
             self.keys += 1;
             let put = put_from_json(&fields).ok_or_else(|| damaged("has no key or no value"))?;
-            let Some(lease) = fields["lease"].as_str() else { return Ok(Some(put)) };
+            let Some(lease) = fields["lease"].as_str() else {
+                let lifetime = Lifetime::of_ttl(fields["ttl_ms"].as_u64().map(Millis));
+                return Ok(Some(Put { lifetime, ..put }));
+            };
             let lease = lease.parse().ok().zip(fields["ttl_ms"].as_u64());
             let (lease, ttl) = lease.ok_or_else(|| damaged("has an invalid lease"))?;
             self.ttls.insert(lease, Millis(ttl));
-            return Ok(Some(Put { lease: Some(lease), ..put }));
+            return Ok(Some(put.with_lease(lease)));
         }
     }
 

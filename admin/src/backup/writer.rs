@@ -70,11 +70,11 @@ impl BackupWriter {
         }
     }
 
-    /// Writes the next keys. Omits keys whose lease was not passed to [`begin`](Self::begin).
+    /// Writes the next keys. Omits keys whose lease is no TTL and was not passed to [`begin`](Self::begin).
     pub fn keys(&mut self, items: &[Item]) {
         for item in items {
             let mut fields = item_json(item, Some(&item.value));
-            match self.ttls.get(&item.lease) {
+            match item.ttl.as_ref().or(self.ttls.get(&item.lease)) {
                 Some(ttl) => fields["ttl_ms"] = ttl.0.into(),
                 None if item.lease == LeaseId::NONE => {}
                 None => {

@@ -32,7 +32,8 @@ pub async fn grant_leases(
 ) -> Result<(), Error> {
     let leased = puts
         .iter()
-        .filter_map(|put| Some((put.lease.filter(|it| *it != LeaseId::NONE)?, &put.key)));
+        .map(|put| (put.lifetime.lease(), &put.key))
+        .filter(|(lease, _)| *lease != LeaseId::NONE);
     if leased.clone().next().is_none() {
         return Ok(());
     }

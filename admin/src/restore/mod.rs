@@ -387,7 +387,7 @@ impl Restore<'_> {
         // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock.
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
-                let is_held = item.lease != LeaseId::NONE && put.lease == Some(item.lease);
+                let is_held = item.lease != LeaseId::NONE && put.lifetime.lease() == item.lease;
                 let is_unchanged = is_held && put.value.as_ref() == Some(&item.value);
                 is_unchanged || self.existing == Existing::Keep
             })
@@ -435,8 +435,9 @@ impl Restore<'_> {
     /// writes or reports.
     async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
         let needs_all = self.is_dry_run || self.existing == Existing::Keep;
-        let may_be_held =
-            |put: &Put| self.existing == Existing::Overwrite && put.lease != Some(LeaseId::NONE);
+        let may_be_held = |put: &Put| {
+            self.existing == Existing::Overwrite && put.lifetime.lease() != LeaseId::NONE
+        };
         let wanted: Vec<_> = puts.iter().filter(|put| needs_all || may_be_held(put)).collect();
         let options = ReadOptions::default().timeout(self.timeout);
         let read = async |put: &Put| {

@@ -96,7 +96,7 @@ impl RestoreSource {
             let fields: Json = serde_json::from_slice(&text).unwrap_or_default();
             // Skip keys with a lease: without the lease, a lock's key would never expire. Only a backup records the
             // TTL.
-            if !fields["lease"].is_null() {
+            if !fields["lease"].is_null() || !fields["ttl_ms"].is_null() {
                 *expiring += 1;
                 continue;
             }

@@ -350,6 +350,7 @@ atomically, or none is applied:
   if lock absent             or exists
   write lamp off             or with --ttl 30s at the end
   add money -10              or with --ttl 30s, which applies if the key is new
+  expire lamp 30s            or keep lamp
   delete lock                or delete --prefix locks/, or delete --all
   publish bell ring          publishes an event
   read lamp                  or list lamps/

@@ -1,18 +1,17 @@
 //! The commands on keys: read, write, publish, list, ttl, expire and keep.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_admin::json::{BytesField, item_json};
 use quorate_cli_common::data::lines::item_lines;
 use quorate_client::router::command::{
-    Compare, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
+    Compare, Get, Lifetime, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{
-    AGE_UNKNOWN, ChangeOptions, Committed, Leases, Listing, QueryResult, ReadOptions, Router,
+    AGE_UNKNOWN, ChangeOptions, Committed, Listing, QueryResult, ReadOptions, Router,
     held_condition,
 };
-use quorate_client::{Client, Key, Lease, LeaseId, Revision, Value};
+use quorate_client::{Client, Key, Revision, TimeToLive, Value};
 use quorate_protocol::view::Members;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -207,18 +206,6 @@ pub(crate) fn reply_to(
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
-/// Grants a lease for an expiring key, in that key's shard. Nothing renews the lease after this command exits.
-pub(crate) async fn lease_for(
-    client: &Router,
-    request: RequestArgs,
-    key: &Key,
-    ttl: Duration,
-) -> Result<Lease, Failure> {
-    // `lease_for` has no timeout, so first wait for a coordinator with the command's timeout.
-    client.connection().committed(request.timeout).await?;
-    Ok(Client::from(client.clone()).lease_for(key.clone(), ttl).await?)
-}
-
 #[derive(Serialize)]
 struct KeyJson<'a> {
     key: &'a str,
@@ -238,22 +225,12 @@ pub(crate) async fn write(
     compares.extend(if_absent.then(|| compare(&key, Target::Created(Revision(0)))));
     compares.extend(if_revision.map(|it| compare(&key, Target::Modified(Revision(it)))));
     compares.extend(if_value.map(|it| compare(&key, Target::Value(it.into()))));
-    let lease = match ttl {
-        Some(ttl) => Some(lease_for(client, common.request, &key, ttl).await?),
-        None => None,
-    };
-    let id = lease.as_ref().map_or(LeaseId::NONE, Lease::id);
-    let put = Operation::Put(Put { lease: Some(id), ..Put::of(key.clone(), value) });
-    match change(client, common.request, (&key, &holding), compares, put).await? {
-        Ok(committed) => Ok(reply_to(&committed, "written", KeyJson { key: &name })),
-        Err(unmet) => {
-            if let Some(lease) = lease {
-                // No key uses the lease. If revoking fails, the lease simply expires.
-                let _ = lease.revoke().await;
-            }
-            Ok(unmet)
-        }
-    }
+    let put =
+        Operation::Put(Put { lifetime: Lifetime::of_ttl(ttl), ..Put::of(key.clone(), value) });
+    Ok(match change(client, common.request, (&key, &holding), compares, put).await? {
+        Ok(committed) => reply_to(&committed, "written", KeyJson { key: &name }),
+        Err(unmet) => unmet,
+    })
 }
 
 pub(crate) async fn publish(
@@ -327,36 +304,25 @@ struct TtlJson<'a> {
 
 pub(crate) async fn ttl(client: &Router, args: args::KeyArgs) -> Result<CommandOutput, Failure> {
     let args::KeyArgs { key, common } = args;
-    let missing =
-        || CommandOutput::missing(&key, TtlJson { key: &key, ttl_ms: None, stays: false });
-    let found = first(client, common.request, Range::Key(key.as_str().into())).await?;
-    let Some(item) = found.result.item() else { return Ok(missing()) };
-    if item.lease == LeaseId::NONE {
-        let json = TtlJson { key: &key, ttl_ms: None, stays: true };
-        return Ok(CommandOutput::text("does not expire", json));
-    }
-    let ends = Leases::of_key(client, &item.key).ends(item.lease, common.request.timeout).await?;
-    Ok(ends.map_or_else(missing, |ends| {
-        let left = ends.saturating_duration_since(tokio::time::Instant::now());
-        let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let json = TtlJson { key: &key, ttl_ms: Some(ms), stays: false };
-        CommandOutput::text(time::span(ms), json)
-    }))
+    let client = Client::from(client.clone()).with_timeout(common.request.timeout);
+    let json = |ttl_ms, stays| TtlJson { key: &key, ttl_ms, stays };
+    Ok(match client.ttl(key.as_str()).await? {
+        TimeToLive::NoKey => CommandOutput::missing(&key, json(None, false)),
+        TimeToLive::Permanent => CommandOutput::text("does not expire", json(None, true)),
+        TimeToLive::Remaining(left) => {
+            let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+            CommandOutput::text(time::span(ms), json(Some(ms), false))
+        }
+    })
 }
 
 pub(crate) async fn expire(client: &Router, args: args::Expire) -> Result<CommandOutput, Failure> {
     let args::Expire { key, ttl, holding, common } = args;
-    let lease = lease_for(client, common.request, &key.as_str().into(), ttl).await?;
-    let reply = set_lease(client, common.request, (&key, &holding), lease.id()).await?;
-    if reply.code != Code::Done {
-        // No key uses the lease. If revoking fails, the lease simply expires.
-        let _ = lease.revoke().await;
-    }
-    Ok(reply)
+    set_lifetime(client, common.request, (&key, &holding), Lifetime::Ttl(ttl.into())).await
 }
 
 pub(crate) async fn keep(client: &Router, args: args::Keep) -> Result<CommandOutput, Failure> {
-    set_lease(client, args.common.request, (&args.key, &args.holding), LeaseId::NONE).await
+    set_lifetime(client, args.common.request, (&args.key, &args.holding), Lifetime::PERMANENT).await
 }
 
 /// The JSON output for a missing key. `()` serializes as `null`.
@@ -366,16 +332,16 @@ struct NoKeyJson<'a> {
     revision: (),
 }
 
-/// Changes the lease of an existing key, and keeps its value.
-async fn set_lease(
+/// Changes the TTL of an existing key, and keeps its value.
+async fn set_lifetime(
     client: &Router,
     request: RequestArgs,
     (name, holding): (&str, &Holding),
-    lease: LeaseId,
+    lifetime: Lifetime,
 ) -> Result<CommandOutput, Failure> {
     let key = Key::from(name);
-    let note = if lease == LeaseId::NONE { "TTL removed" } else { "TTL set" };
-    let put = Put { lease: Some(lease), ..Put::touch(key.clone()) };
+    let note = if lifetime == Lifetime::PERMANENT { "TTL removed" } else { "TTL set" };
+    let put = Put { lifetime, ..Put::touch(key.clone()) };
     match change(client, request, (&key, holding), Vec::new(), Operation::Put(put)).await {
         Ok(Ok(committed)) => Ok(reply_to(&committed, note, KeyJson { key: name })),
         Ok(Err(unmet)) => Ok(unmet),

@@ -101,7 +101,7 @@ impl Registration<'_> {
     }
 
     async fn write(&self, lease: LeaseId) -> Result<(), Failure> {
-        let put = Put { lease: Some(lease), ..Put::of(self.key.clone(), self.value.clone()) };
+        let put = Put::of(self.key.clone(), self.value.clone()).with_lease(lease);
         let txn = fenced(Txn::of([Operation::Put(put)]), &self.args.holding)?;
         let committed = shards::commit(self.client, txn, self.args.common.request.timeout).await?;
         unfenced(&committed).map(drop).ok_or_else(|| Failure::new(Code::Unmet, LOCK_LOST))

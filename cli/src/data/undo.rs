@@ -10,12 +10,13 @@ use quorate_cli_common::output::{
     CommandOutput, confirm_at_terminal, escaped, json_line, print_data, print_message,
 };
 use quorate_client::router::command::{
-    COMMAND_BYTES_MAX, CommandError, Compare, Delete, Item, KeyChange, OPERATIONS_MAX, Operation,
-    Put, Range, Relation, Target, Txn,
+    COMMAND_BYTES_MAX, CommandError, Compare, Delete, Item, KeyChange, Lifetime, OPERATIONS_MAX,
+    Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Key, LeaseId, Revision};
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use serde::Serialize;
@@ -113,7 +114,10 @@ pub(super) async fn undo(
 
 impl Difference {
     fn is_empty(&self) -> bool {
-        let content = |it: &Item| (it.value.clone(), it.headers.clone(), it.lease);
+        let content = |it: &Item| {
+            // Each write with a TTL has a new lease.
+            (it.value.clone(), it.headers.clone(), it.ttl.ok_or(it.lease))
+        };
         self.old.as_ref().map(content) == self.now.as_ref().map(content)
     }
 }
@@ -198,8 +202,8 @@ async fn skip_temporary(
     let is_temporary = |item: &&Item| item.lease != LeaseId::NONE;
     let mut skipped = Vec::new();
     for (key, Difference { old, now }) in differences.iter() {
-        let why = if let Some(Item { lease, modified, .. }) = old.as_ref().filter(is_temporary)
-            && Leases::of_key(client, key).ends(*lease, timeout).await?.is_none()
+        let why = if let Some(old @ Item { modified, .. }) = old.as_ref().filter(is_temporary)
+            && has_expired(client, old, timeout).await?
         {
             format!("its old value has expired; view it with `read --at {modified}`")
         } else if old.is_none() && now.iter().any(|it| is_temporary(&it)) && !is_one_key(range) {
@@ -214,6 +218,14 @@ async fn skip_temporary(
         differences.remove(key);
     }
     Ok(skipped.len())
+}
+
+/// A TTL ends as soon as its key is overwritten, so only the clock can tell whether it would have expired.
+async fn has_expired(client: &Router, old: &Item, timeout: Duration) -> Result<bool, Error> {
+    Ok(match old.ttl {
+        Some(ttl) => Timestamp(now_ms()).since(old.time) >= ttl,
+        None => Leases::of_key(client, &old.key).ends(old.lease, timeout).await?.is_none(),
+    })
 }
 
 fn is_one_key(range: &Range) -> bool {
@@ -231,8 +243,11 @@ fn transaction(
     let target = Target::Unchanged(part.revision);
     compares.push(Compare { range, relation: Relation::Equal, target });
     let operations = differences.iter().map(|(key, difference)| match difference.old.clone() {
-        Some(Item { value, headers, lease, .. }) => {
-            Operation::Put(Put { headers, lease: Some(lease), ..Put::of(key.clone(), value) })
+        Some(Item { value, headers, lease, ttl, .. }) => {
+            let is_same_lease = difference.now.as_ref().is_some_and(|now| now.lease == lease);
+            let lifetime =
+                ttl.filter(|_| !is_same_lease).map_or(Lifetime::Lease(lease), Lifetime::Ttl);
+            Operation::Put(Put { headers, lifetime, ..Put::of(key.clone(), value) })
         }
         None => Operation::Delete(Delete::of(Range::Key(key.clone()))),
     });

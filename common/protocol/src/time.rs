@@ -77,6 +77,13 @@ impl fmt::Display for Moment {
     }
 }
 
+/// Rounds up, so that a TTL is never shortened.
+impl From<std::time::Duration> for Millis {
+    fn from(span: std::time::Duration) -> Self {
+        Self(u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+    }
+}
+
 impl From<Millis> for std::time::Duration {
     fn from(span: Millis) -> Self {
         Self::from_millis(span.0)

@@ -1,6 +1,5 @@
 //! Applies one entry: checks its session and its author's permissions, then runs its command.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_protocol::access::{Author, Denial, Principal, Via};
@@ -62,8 +61,7 @@ impl Store {
                 Ok(()) => {
                     let granted_at = entry_id.index;
                     let owner = self.owner(&request.who);
-                    self.leases
-                        .grant(lease, Lease { granted_at, ttl, owner, key, keys: BTreeSet::new() })
+                    self.leases.grant(lease, Lease::new(granted_at, ttl, owner, key))
                 }
                 Err(error) => Answer::Failed(error),
             },
@@ -235,6 +233,7 @@ impl Store {
     fn finish_entry(&mut self, entry_id: EntryId) {
         assert!(self.execution.is_none(), "an entry is finished only after its last slice");
         self.applied = entry_id;
+        self.leases.remove_unused_ttls();
         self.fingerprints.push_back(self.fingerprint());
         if self.fingerprints.len() > FINGERPRINTS_MAX {
             self.fingerprints.pop_front();

@@ -55,8 +55,8 @@ impl Store {
     ) -> Result<Revision, CommandError> {
         let SetCursor { name, range, holder, from, to } = set;
         let fail = |why| Err(CommandError::Cursor(name.clone(), why));
-        if self.leases.get(holder).is_none() {
-            return Err(CommandError::NoLease { lease: holder });
+        if self.leases.get(holder).ok_or(CommandError::NoLease { lease: holder })?.is_ttl() {
+            return Err(CommandError::LeaseIsTtl { lease: holder });
         }
         if to.is_some_and(|to| to > self.revision) {
             return Err(CommandError::Future { newest: self.revision });

@@ -9,8 +9,8 @@ use std::vec;
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
-    Answer, CommandError, Delete, Item, Operation, OperationResult, Publish, Put, Range, Txn,
-    TxnResult,
+    Add, Answer, CommandError, Delete, Expiry, Item, Lifetime, Operation, OperationResult, Publish,
+    Put, Range, Txn, TxnResult,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -19,10 +19,10 @@ use quorate_protocol::record::Key;
 
 use crate::changes::Origin;
 use crate::hooks::TxnHook;
-use crate::read::Budget;
+use crate::read::{Budget, counter};
 use crate::record::ChangeSeq;
 use crate::record::Record;
-use crate::{Store, cost};
+use crate::{Lease, Store, cost};
 
 /// The fields of an entry other than its command.
 #[derive(Debug)]
@@ -193,6 +193,7 @@ impl Execution {
                 store.get(&get, now, &mut self.budget).map(|got| Some(OperationResult::Get(got)))
             }
             Operation::Put(put) => self.put(store, put).map(Some),
+            Operation::Add(add) => self.add(store, add).map(Some),
             Operation::Delete(Delete { range, previous: with_previous }) => {
                 let range = Some(range.before_system().into_owned());
                 self.deleting = Some(Deleting { range, with_previous, ..Deleting::default() });
@@ -201,7 +202,7 @@ impl Execution {
             Operation::Publish(Publish { key, value, headers }) => {
                 let origin = self.request.origin.clone();
                 let at = (store.revision.next(), store.changes.next_seq(), origin.time);
-                let event = Record::new(&key, (value, headers), LeaseId::NONE, None, at);
+                let event = Record::new(&key, (value, headers), Expiry::NEVER, None, at);
                 store.changes.push_event(origin, event);
                 Ok(Some(OperationResult::Publish))
             }
@@ -225,11 +226,16 @@ impl Execution {
     }
 
     fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, CommandError> {
-        let Put { key, value, headers, lease, previous: with_previous } = put;
+        let Put { key, value, headers, lifetime, previous: with_previous } = put;
         self.has_put = true;
-        if let Some(lease) = lease {
-            store.check_attach(&self.request.who, &key, lease)?;
-        }
+        let new_expiry = match lifetime {
+            Lifetime::Unchanged => None,
+            Lifetime::Lease(lease) => Some(store.attachment(&self.request.who, &key, lease)?),
+            Lifetime::Ttl(ttl) => {
+                let lease = store.new_ttl_id(&key, self.request.entry_id.index);
+                Some(Expiry { lease, ttl: Some(ttl) })
+            }
+        };
         let Store { records, changes, leases, revision, .. } = store;
         let mut previous = None;
         let mut written = None;
@@ -242,19 +248,38 @@ impl Execution {
                 Some(value) => (value, headers),
                 None => existing()?.to_content(),
             };
-            let lease = lease.map_or_else(|| existing().map(|old| old.metadata().lease), Ok)?;
-            if lease != LeaseId::NONE && leases.get(lease).is_none() {
+            let expiry =
+                new_expiry.map_or_else(|| existing().map(|it| it.metadata().expiry), Ok)?;
+            let lease = expiry.lease;
+            if lease != LeaseId::NONE && lifetime.ttl().is_none() && leases.get(lease).is_none() {
                 return Err(CommandError::NoLease { lease });
             }
             if let Some(before) = before.filter(|_| with_previous) {
                 self.budget.take_item(previous.insert(Box::new(before.item(false))))?;
             }
             let at = (revision.next(), changes.next_seq(), self.request.origin.time);
-            written = Some(Record::new(&key, content, lease, before, at));
+            written = Some(Record::new(&key, content, expiry, before, at));
             Ok(written.clone())
         })?;
+        if let Some((ttl, Expiry { lease, .. })) = lifetime.ttl().zip(new_expiry) {
+            let Request { entry_id, origin, .. } = &self.request;
+            let owner = origin.user.clone().filter(|_| store.access_is_on());
+            store
+                .leases
+                .adopt_ttl(lease, Lease::new(entry_id.index, ttl, owner, Some(key.clone())));
+        }
         store.note_change(&key, before, written, &self.request.origin);
         Ok(OperationResult::Put { previous })
+    }
+
+    fn add(&mut self, store: &mut Store, add: Add) -> Result<OperationResult, CommandError> {
+        let Add { key, amount, ttl } = add;
+        let old = store.records.get(&key).inspect(|record| store.check(record));
+        let sum = counter(old)?.checked_add(amount);
+        let sum = sum.ok_or_else(|| CommandError::Overflow { key: key.clone() })?;
+        let lifetime = if old.is_some() { Lifetime::Unchanged } else { Lifetime::of_ttl(ttl) };
+        self.put(store, Put { lifetime, ..Put::of(key, sum.to_string().into()) })?;
+        Ok(OperationResult::Add(sum))
     }
 
     fn end(&mut self, store: &mut Store) -> Answer {

@@ -42,8 +42,8 @@
 //!
 //! # Leases
 //!
-//! A key may be attached to a lease, and is deleted when the lease expires or is revoked. The store has no clock: the
-//! coordinator orders a `Revoke` when a lease expires.
+//! A key may be attached to a lease, and is deleted when the lease expires or is revoked. No command depends on a clock:
+//! the coordinator orders a `Revoke` when a lease expires. A key's TTL is a lease whose deadline every node tracks.
 //!
 //! # Users
 //!

@@ -5,7 +5,7 @@
 //! finishing or a lease from expiring.
 
 use quorate_protocol::access::{Permissions, Principal};
-use quorate_protocol::command::{LimitError, Range, USER_KEYS_MAX};
+use quorate_protocol::command::{CommandError, Expiry, LimitError, Range, USER_KEYS_MAX};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 
@@ -44,19 +44,21 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that another key can be attached to a lease. The writes of prepared transactions count as if they were
-    /// committed.
-    pub(crate) fn check_attach(
+    /// Checks that a key can be attached to a lease. The writes of prepared transactions count as if they were committed.
+    pub(crate) fn attachment(
         &self,
         who: &Principal,
         key: &Key,
         id: LeaseId,
-    ) -> Result<(), LimitError> {
-        let Some(lease) = self.leases.get(id) else { return Ok(()) };
+    ) -> Result<Expiry, CommandError> {
+        let Some(lease) = self.leases.get(id) else { return Ok(Expiry { lease: id, ttl: None }) };
+        if lease.is_ttl() && lease.key.as_ref() != Some(key) {
+            return Err(CommandError::LeaseIsTtl { lease: id });
+        }
         let is_full = lease.keys.len() + self.prepared_attachments(id) >= USER_KEYS_MAX;
         if is_full && !key.is_system() && !lease.keys.contains(key) && self.is_limited(who) {
-            return Err(LimitError::LeaseKeys(id));
+            return Err(LimitError::LeaseKeys(id).into());
         }
-        Ok(())
+        Ok(Expiry { lease: id, ttl: lease.is_ttl().then_some(lease.ttl) })
     }
 }

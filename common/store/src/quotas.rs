@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::command::{LimitError, Put, Range};
+use quorate_protocol::command::{LimitError, Range};
 use quorate_protocol::metrics::{FULLEST_MAX, QuotaUsage};
 use quorate_protocol::record::Key;
 
@@ -76,18 +76,17 @@ impl Store {
         more: u64,
     ) -> Result<(), LimitError> {
         let keys = Range::prefix(prefix);
-        let prepared = self.prepared_puts(&keys).inspect(|_| self.spend(cost::scan::NEXT_KEY));
-        let prepared = prepared.filter(|put| keys.contains(&put.key));
-        let reserved: u64 = prepared.map(|put| self.growth_by(put)).sum();
+        let prepared = self.prepared_values(&keys).inspect(|_| self.spend(cost::scan::NEXT_KEY));
+        let prepared = prepared.filter(|(key, _)| keys.contains(key));
+        let reserved: u64 = prepared.map(|(key, bytes)| self.growth_by(key, bytes)).sum();
         if quota.bytes + reserved + more > quota.bytes_max {
             return Err(LimitError::Quota { prefix: prefix.clone(), bytes_max: quota.bytes_max });
         }
         Ok(())
     }
 
-    fn growth_by(&self, Put { key, value, headers, .. }: &Put) -> u64 {
-        let Some(value) = value else { return 0 };
-        let after = (key.len() + value.len() + headers.len() + RECORD_BYTES) as u64;
+    fn growth_by(&self, key: &Key, value_bytes: usize) -> u64 {
+        let after = (key.len() + value_bytes + RECORD_BYTES) as u64;
         after.saturating_sub(size_of_key(self.records.get(key)))
     }
 }

@@ -6,7 +6,7 @@ use std::iter;
 
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, Answer, CommandError, Compare, Get, GetResult, Item, Operation,
-    OperationResult, Range, Relation, SCANNED_BYTES_MAX, Target, Txn, TxnResult,
+    OperationResult, Range, Relation, SCANNED_BYTES_MAX, Target, Txn, TxnResult, parse_counter,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 
@@ -108,11 +108,11 @@ impl Store {
             budget.scanned = end.saturating_sub(self.scanned.get());
             return Ok(holds);
         }
-        let mut holds = satisfies(None, compare);
+        let mut holds = satisfies(None, compare)?;
         for (_, record) in self.select(&range, self.revision, false) {
             if let Some(record) = record {
                 self.check(record);
-                holds = satisfies(Some(record), compare);
+                holds = satisfies(Some(record), compare)?;
                 if !holds {
                     break;
                 }
@@ -270,23 +270,30 @@ pub(crate) fn merge<K: Ord, T>(
 }
 
 /// Whether a record, or a missing one, satisfies a condition.
-fn satisfies(record: Option<&Record>, compare: &Compare) -> bool {
+fn satisfies(record: Option<&Record>, compare: &Compare) -> Result<bool, CommandError> {
     let number = |of: fn(Metadata) -> u64| record.map_or(0, |record| of(record.metadata()));
     let ordering = match &compare.target {
         Target::Created(revision) => number(|it| it.created.0).cmp(&revision.0),
         Target::Modified(revision) => number(|it| it.modified.0).cmp(&revision.0),
         Target::Changes(changes) => number(|it| it.changes).cmp(changes),
-        Target::Lease(LeaseId(lease)) => number(|it| it.lease.0).cmp(lease),
+        Target::Lease(LeaseId(lease)) => number(|it| it.expiry.lease.0).cmp(lease),
         Target::Value(value) => match record {
             Some(record) => record.value().cmp(value.as_bytes()),
-            None => return false,
+            None => return Ok(false),
         },
+        Target::Number(number) => counter(record)?.cmp(number),
         Target::Unchanged(_) => unreachable!("it is no property of a record"),
     };
-    match compare.relation {
+    Ok(match compare.relation {
         Relation::Equal => ordering == Ordering::Equal,
         Relation::NotEqual => ordering != Ordering::Equal,
         Relation::Less => ordering == Ordering::Less,
         Relation::Greater => ordering == Ordering::Greater,
-    }
+    })
+}
+
+/// Returns the value of a counter. A missing key counts as zero.
+pub(crate) fn counter(record: Option<&Record>) -> Result<i64, CommandError> {
+    let Some(record) = record else { return Ok(0) };
+    parse_counter(record.value()).ok_or_else(|| CommandError::NotANumber { key: record.to_key() })
 }

@@ -8,10 +8,10 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::command::Item;
+use quorate_protocol::command::{Expiry, Item};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
-use quorate_protocol::time::Timestamp;
+use quorate_protocol::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize, Serializer};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -83,7 +83,7 @@ pub(crate) struct Metadata {
     pub(crate) modified: Revision,
     /// The number of changes to the key since it was created.
     pub(crate) changes: u64,
-    pub(crate) lease: LeaseId,
+    pub(crate) expiry: Expiry,
     /// The time of the key's last change.
     pub(crate) time: Timestamp,
     /// The change that wrote this record.
@@ -124,20 +124,21 @@ impl Record {
     pub(crate) fn new(
         key: &Key,
         content: (Value, Headers),
-        lease: LeaseId,
+        expiry: Expiry,
         before: Option<&Self>,
         (modified, seq, time): (Revision, ChangeSeq, Timestamp),
     ) -> Self {
         let before = before.map(Self::metadata);
         let created = before.map_or(modified, |before| before.created);
         let changes = before.map_or(0, |before| before.changes).wrapping_add(1);
-        Self::of(key, content, Metadata { created, modified, changes, lease, time, seq })
+        Self::of(key, content, Metadata { created, modified, changes, expiry, time, seq })
     }
 
     /// Creates the record of a key that moves here from another shard. The key keeps its revisions.
     pub(crate) fn of_item(item: Item, seq: ChangeSeq) -> Self {
-        let Item { key, value, headers, created, modified, changes, lease, time } = item;
-        Self::of(&key, (value, headers), Metadata { created, modified, changes, lease, time, seq })
+        let Item { key, value, headers, created, modified, changes, lease, ttl, time } = item;
+        let expiry = Expiry { lease, ttl };
+        Self::of(&key, (value, headers), Metadata { created, modified, changes, expiry, time, seq })
     }
 
     fn of(key: &Key, (value, headers): (Value, Headers), metadata: Metadata) -> Self {
@@ -169,14 +170,17 @@ impl Record {
 
     fn pack(key: &Key, content: (&[u8], &[u8]), metadata: Metadata, unpacked: Unpacked) -> Self {
         let (value, headers) = content;
-        let Metadata { created, modified, changes, lease, time, seq } = metadata;
+        let Metadata { created, modified, changes, expiry, time, seq } = metadata;
         let mut packer = Packer::with_capacity(key.len() + value.len() + headers.len());
         for bytes in [key.as_bytes(), value, headers] {
             packer.bytes(bytes);
         }
         let age = modified.0.wrapping_sub(created.0);
-        for number in [modified.0, age, changes, lease.0, time.0, seq.0] {
+        for number in [modified.0, age, changes, expiry.lease.0, time.0, seq.0] {
             packer.number(number);
+        }
+        if let Some(ttl) = expiry.ttl {
+            packer.number(ttl.0);
         }
         Self(ThinArc::from_header_and_slice(unpacked, &packer.0))
     }
@@ -233,14 +237,18 @@ impl Record {
         let mut unpacker = self.unpacker();
         unpacker.byte_strings();
         let modified = unpacker.number();
-        Metadata {
-            created: Revision(modified.wrapping_sub(unpacker.number())),
-            modified: Revision(modified),
-            changes: unpacker.number(),
-            lease: LeaseId(unpacker.number()),
-            time: Timestamp(unpacker.number()),
-            seq: ChangeSeq(unpacker.number()),
-        }
+        let created = Revision(modified.wrapping_sub(unpacker.number()));
+        let changes = unpacker.number();
+        let lease = LeaseId(unpacker.number());
+        let time = Timestamp(unpacker.number());
+        let seq = ChangeSeq(unpacker.number());
+        let ttl = (!unpacker.0.is_empty()).then(|| Millis(unpacker.number()));
+        let expiry = Expiry { lease, ttl };
+        Metadata { created, modified: Revision(modified), changes, expiry, time, seq }
+    }
+
+    pub(crate) fn lease(&self) -> LeaseId {
+        self.metadata().expiry.lease
     }
 
     /// Returns the size of the record's value and headers.
@@ -271,8 +279,9 @@ impl Record {
 
     pub(crate) fn item(&self, keys_only: bool) -> Item {
         let (value, headers) = if keys_only { Default::default() } else { self.to_content() };
-        let Metadata { created, modified, changes, lease, time, .. } = self.metadata();
-        Item { key: self.to_key(), value, headers, created, modified, changes, lease, time }
+        let Metadata { created, modified, changes, expiry, time, .. } = self.metadata();
+        let Expiry { lease, ttl } = expiry;
+        Item { key: self.to_key(), value, headers, created, modified, changes, lease, ttl, time }
     }
 
     fn encoded(&self) -> EncodedRecord<'_> {
@@ -304,7 +313,7 @@ struct Packer(Vec<u8>);
 impl Packer {
     fn with_capacity(bytes: usize) -> Self {
         /// The longest encoding of the metadata and the three lengths.
-        const NUMBERS_BYTES_MAX: usize = 9 * 10;
+        const NUMBERS_BYTES_MAX: usize = 10 * 10;
         Self(Vec::with_capacity(bytes + NUMBERS_BYTES_MAX))
     }
 
@@ -351,13 +360,16 @@ impl<'a> Unpacker<'a> {
 }
 
 fn hash_of(key: &[u8], (value, headers): (&[u8], &[u8]), metadata: &Metadata) -> [u64; 2] {
-    let Metadata { created, modified, changes, lease, time, .. } = *metadata;
+    let Metadata { created, modified, changes, expiry, time, .. } = *metadata;
     let mut numbers = [0; 40];
-    let all = [created.0, modified.0, changes, lease.0, time.0];
+    let all = [created.0, modified.0, changes, expiry.lease.0, time.0];
     for (to, number) in numbers.chunks_exact_mut(8).zip(all) {
         to.copy_from_slice(&number.to_le_bytes());
     }
     let mut seed = xxh3_64_with_seed(&numbers, xxh3_64(key));
+    if let Some(ttl) = expiry.ttl {
+        seed = xxh3_64_with_seed(&ttl.0.to_le_bytes(), seed);
+    }
     if !headers.is_empty() {
         seed = xxh3_64_with_seed(headers, seed);
     }
@@ -379,7 +391,7 @@ mod tests {
         let record = Record::new(
             &"k".into(),
             ("v".into(), Headers::default()),
-            LeaseId(5),
+            Expiry { lease: LeaseId(5), ttl: None },
             None,
             (Revision(7), ChangeSeq(9), Timestamp(3)),
         );
@@ -397,7 +409,7 @@ mod tests {
             let key = Key::from("k".repeat(length));
             let content = (Value::from(vec![7; length]), Headers::observer_mark());
             let at = (Revision(u64::MAX), ChangeSeq(u64::MAX), Timestamp(u64::MAX));
-            let record = Record::new(&key, content.clone(), LeaseId(u64::MAX), None, at);
+            let record = Record::new(&key, content.clone(), u128::MAX.into(), None, at);
             assert_eq!((record.to_key(), record.to_content()), (key.clone(), content.clone()));
             let bytes = postcard::to_stdvec(&record).unwrap();
             assert!(bytes.starts_with(&postcard::to_stdvec(&content).unwrap()));

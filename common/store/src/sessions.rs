@@ -339,7 +339,7 @@ pub(crate) fn answer_bytes(answer: &Answer) -> usize {
                 items(previous.as_deref().map_or(&[], std::slice::from_ref))
             }
             OperationResult::Txn { results, .. } => results_bytes(results),
-            OperationResult::Publish | OperationResult::Cursor(_) => 0,
+            OperationResult::Publish | OperationResult::Cursor(_) | OperationResult::Add(_) => 0,
         };
         results.iter().map(|done| RESULT_BYTES + bytes(done)).sum()
     }

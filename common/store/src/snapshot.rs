@@ -7,7 +7,7 @@
 //! Each part is encoded as one frame, on disk and between nodes, like an [entry](quorate_protocol::entry) in a batch.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_protocol::command::Range;
@@ -234,23 +234,12 @@ impl Store {
             keys: self.records.len() as u64,
             fingerprint: self.fingerprint(),
         };
-        let without_keys = |(id, lease): (LeaseId, &Lease)| {
-            (
-                id,
-                Lease {
-                    owner: lease.owner.clone(),
-                    key: lease.key.clone(),
-                    keys: BTreeSet::new(),
-                    ..*lease
-                },
-            )
-        };
         let snapshot = Snapshot {
             stage: SnapshotStage::Head,
             head,
             end: self.changes.next_seq(),
             sessions: self.sessions.clients().clone(),
-            leases: self.leases.iter().map(without_keys).collect(),
+            leases: self.leases.to_saved(),
             shard: self.shard.as_deref().map(Shard::pieces).unwrap_or_default(),
             pins: BTreeMap::new(),
             unread: self.records.fingerprint().0,

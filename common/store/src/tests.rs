@@ -54,3 +54,20 @@ use quorate_golden_scripts::run_all;
 fn scripts() {
     run_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts"), shards::Runner::default);
 }
+
+#[test]
+fn a_million_writes_of_one_key_with_a_ttl_leave_one_lease() {
+    use quorate_protocol::command::{Command, Lifetime, Operation, Put, Txn};
+    use quorate_protocol::entry::Entry;
+    use quorate_protocol::entry_id::EntryId;
+    use quorate_protocol::time::Millis;
+
+    let mut store = crate::Store::new();
+    let put =
+        Put { lifetime: Lifetime::Ttl(Millis(86_400_000)), ..Put::of("k".into(), "v".into()) };
+    let write = Command::Txn(Txn::of([Operation::Put(put)]));
+    for index in 1..=1_000_000 {
+        store.apply(Entry::of(EntryId::new(1, index), write.clone()));
+    }
+    assert_eq!((store.revision().0, store.leases().len()), (1_000_001, 1));
+}

@@ -143,7 +143,7 @@ mod tests {
     use std::convert::Infallible;
 
     use proptest::prelude::*;
-    use quorate_protocol::ids::LeaseId;
+    use quorate_protocol::command::Expiry;
 
     use super::*;
 
@@ -157,7 +157,7 @@ mod tests {
     }
 
     fn record(key: &Key) -> Record {
-        Record::new(key, Default::default(), LeaseId::NONE, None, Default::default())
+        Record::new(key, Default::default(), Expiry::NEVER, None, Default::default())
     }
 
     proptest! {

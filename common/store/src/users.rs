@@ -11,11 +11,12 @@ use quorate_protocol::access::{
     Password, QUOTAS_MAX, ROLES_MAX, ROOT, Role, SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER,
     User, encode,
 };
+use quorate_protocol::command::Expiry;
 use quorate_protocol::command::{
     Answer, CommandError, Range, STATE_MACHINE_VERSION_MIN, TxnResult,
 };
 use quorate_protocol::exact;
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
 use serde::de::DeserializeOwned;
@@ -67,7 +68,7 @@ impl Store {
         let before = self.records.get(key);
         let at = (self.revision.next(), self.changes.next_seq(), origin.time);
         let record =
-            |value| Record::new(key, (value, Headers::default()), LeaseId::NONE, before, at);
+            |value| Record::new(key, (value, Headers::default()), Expiry::NEVER, before, at);
         let after = value.map(record);
         let before = self.records.set(key, after.clone());
         self.note_change(key, before, after, origin);

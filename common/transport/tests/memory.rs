@@ -102,6 +102,7 @@ fn item() -> Item {
         modified: zero,
         changes: 0,
         lease,
+        ttl: None,
         time: Timestamp(0),
     }
 }

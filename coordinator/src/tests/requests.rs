@@ -48,7 +48,7 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
             let key = key(args)?;
             let value = Value::from(args.word().ok_or("no value")?.repeat(times));
-            let put = Put { lease: Some(lease), ..Put::of(key, value) };
+            let put = Put::of(key, value).with_lease(lease);
             Command::Txn(Txn::of([Operation::Put(put)]))
         }
         "delete" => Command::Txn(Txn::delete(key(args)?)),

@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 
 use quorate_client::router::command::{
-    Compare, Delete, Get, GetResult, Item, OPERATIONS_MAX, Operation, OperationResult, Put, Range,
-    Relation, Target, Txn,
+    Compare, Delete, Get, GetResult, Item, Lifetime, OPERATIONS_MAX, Operation, OperationResult,
+    Put, Range, Relation, Target, Txn,
 };
 use quorate_client::{Key, LeaseId, Revision, Value};
 use quorate_protocol::record::Headers;
@@ -140,7 +140,10 @@ pub(crate) fn put(request: pb::PutRequest) -> Result<Put, Status> {
         key: Key::from(request.key),
         value: (!request.ignore_value).then(|| Value::from(request.value)),
         headers: Headers::default(),
-        lease: (!request.ignore_lease).then(|| lease(request.lease)),
+        lifetime: match request.ignore_lease {
+            true => Lifetime::Unchanged,
+            false => Lifetime::Lease(lease(request.lease)),
+        },
         previous: request.prev_kv,
     })
 }

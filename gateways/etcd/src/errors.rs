@@ -115,7 +115,11 @@ fn of_failure(failure: &CommandError) -> Status {
             Status::new(Code::ResourceExhausted, failure.to_string())
         }
         CommandError::Locked => Status::new(Code::Unavailable, failure.to_string()),
-        CommandError::Moved(_) | CommandError::Shard(_) => {
+        CommandError::Moved(_)
+        | CommandError::Shard(_)
+        | CommandError::LeaseIsTtl { .. }
+        | CommandError::NotANumber { .. }
+        | CommandError::Overflow { .. } => {
             Status::new(Code::FailedPrecondition, failure.to_string())
         }
         CommandError::Access(AccessError::NoUser(_)) => no_such_user(),

@@ -70,7 +70,7 @@ async fn acquire(
     };
     let lease = own.as_ref().map_or(lease(id), Lease::id);
     let key = Key::from([name, format!("/{:x}", lease.0).as_bytes()].concat());
-    let put = Put { lease: Some(lease), ..Put::of(key.clone(), value.into()) };
+    let put = Put::of(key.clone(), value.into()).with_lease(lease);
     let txn = Txn {
         // The condition holds if the key does not exist yet.
         compares: vec![held_condition(key.clone(), Revision(0))],
@@ -161,7 +161,7 @@ pub(crate) async fn proclaim(
 ) -> Result<election::ProclaimResponse, Status> {
     let election::ProclaimRequest { leader, value } = request;
     // The key keeps its lease.
-    let put = |key| Operation::Put(Put { lease: None, ..Put::of(key, value.into()) });
+    let put = |key| Operation::Put(Put { value: Some(value.into()), ..Put::touch(key) });
     match as_leader(&caller, leader, put).await? {
         (true, header) => Ok(election::ProclaimResponse { header: Some(header) }),
         (false, _) => Err(errors::not_leader()),

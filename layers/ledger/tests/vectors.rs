@@ -121,7 +121,7 @@ fn decide(state: &State, requests: Vec<Request>) -> Decided {
 /// Builds blocks that cover every action and every common outcome, and a receipt for the last request.
 fn history() -> (Vec<Decided>, Receipt) {
     let mut state = State::new(&first_file(), Limits::REAL);
-    let leased = Put { lease: Some(LeaseId(7)), ..Put::of("a/3".into(), "x".into()) };
+    let leased = Put::of("a/3".into(), "x".into()).with_lease(LeaseId(7));
     let unchanged = vec![Compare::unchanged(Range::all(), Revision(1))];
     let listing = vec![Operation::Get(Get { count: true, ..Get::of(Range::all()) })];
     let txns = [

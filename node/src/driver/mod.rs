@@ -199,6 +199,9 @@ impl Driver {
     /// Handles one input. [`settle`](Self::settle) returns the resulting outputs.
     pub fn take(&mut self, now: Moment, input: Input, probe: &mut impl Probe) {
         self.now = now;
+        if let Some(store) = &mut self.store {
+            store.set_time(now);
+        }
         match input {
             Input::Registered(registered) => {
                 let me = registered.node;

@@ -154,8 +154,8 @@ impl Driver {
         Ok((coordinator, store))
     }
 
-    /// Returns one lease with its keys, or all of the caller's leases in order of expiry. The result can be large, so
-    /// its cost is charged to the user, as for a read.
+    /// Returns one lease with its keys, or all of the caller's leases in order of expiry, except the TTLs of keys. The
+    /// result can be large, so its cost is charged to the user, as for a read.
     fn leases(
         &mut self,
         who: &Principal,
@@ -183,7 +183,12 @@ impl Driver {
             };
             return match who.name().filter(|_| !is_administrator) {
                 Some(user) => store.leases_of(user).take(LEASES_MAX).map(info).collect(),
-                None => store.leases().take(LEASES_MAX).map(info).collect(),
+                None => store
+                    .leases()
+                    .filter(|(_, it)| !it.is_ttl())
+                    .take(LEASES_MAX)
+                    .map(info)
+                    .collect(),
             };
         };
         let Some(found) = store.lease(lease) else { return Vec::new() };

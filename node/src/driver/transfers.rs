@@ -320,7 +320,8 @@ impl Driver {
     /// failure.
     pub(super) fn copy_saved(&mut self, made: Option<(EntryId, Store)>) {
         let Some(copying) = self.transfers.copying.take() else { return };
-        let outcome = made.map(|(snapshot, store)| {
+        let outcome = made.map(|(snapshot, mut store)| {
+            store.set_time(self.now);
             self.store = Some(store);
             self.applying = super::apply::Applying::default();
             TransferDone { snapshot, incarnation: copying.incarnation }

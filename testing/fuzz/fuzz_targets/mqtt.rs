@@ -15,7 +15,7 @@ use quorate_mqtt::core::{
     Reply, Request,
 };
 use quorate_protocol::access::{Permissions, Principal};
-use quorate_protocol::command::{GetResult, Item, KeyChange, Operation, Range, Target, Txn};
+use quorate_protocol::command::{Lifetime, GetResult, Item, KeyChange, Operation, Range, Target, Txn};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::PermissionsReply;
@@ -120,6 +120,7 @@ impl Gateway {
             modified: revision,
             changes: 1,
             lease,
+            ttl: None,
             time,
         };
         let mut changes = Vec::new();
@@ -132,7 +133,7 @@ impl Gateway {
             match operation {
                 Operation::Put(put) => {
                     let value = put.value.unwrap_or_default();
-                    let lease = put.lease;
+                    let lease = (put.lifetime != Lifetime::Unchanged).then_some(put.lifetime.lease());
                     let item = item(&put.key, value, put.headers, lease.unwrap_or(LeaseId(0)));
                     self.items.insert(put.key.clone(), item.clone());
                     note(put.key, Some(item), false);

@@ -22,6 +22,7 @@ fn txn_result(txn: &TxnResult) -> String {
 fn result(done: &OperationResult) -> String {
     match done {
         OperationResult::Get(it) => got(it),
+        OperationResult::Add(sum) => format!("sum {sum}"),
         OperationResult::Publish => "published".to_owned(),
         OperationResult::Cursor(at) => format!("cursor at r{at}"),
         OperationResult::Put { previous: None } => "put".to_owned(),
@@ -52,8 +53,12 @@ fn items(list: &[Item]) -> String {
 
 /// Formats an item as `key=value @created..modified x changes`, followed by its lease and headers.
 fn item(item: &Item) -> String {
-    let Item { key, value, headers, created, modified, changes, lease, .. } = item;
-    let lease = if lease.0 > 0 { format!(" {lease}") } else { String::new() };
+    let Item { key, value, headers, created, modified, changes, lease, ttl, .. } = item;
+    let lease = match ttl {
+        Some(ttl) => format!(" ttl {ttl}"),
+        None if lease.0 > 0 => format!(" {lease}"),
+        None => String::new(),
+    };
     let headers = match headers.as_bytes() {
         [] => String::new(),
         bytes => format!(" <{}>", bytes.escape_ascii()),

@@ -26,7 +26,7 @@ use crate::check::Checks;
 use crate::check::applied::ChangeId;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
-use crate::keys::{everything, key, lock, random_range, unchanged};
+use crate::keys::{everything, expiring_write, key, lock, random_range, unchanged};
 use crate::message::Endpoint;
 use crate::plan::{NEXT_VERSION, Plan};
 use crate::rng::RngExt;
@@ -399,9 +399,10 @@ impl Client {
             }
             (50..65, Some(lease)) => Command::Txn(Txn {
                 compares: vec![unchanged(lock(), Revision(0))],
-                then: vec![Operation::Put(Put { lease: Some(lease), ..Put::of(lock(), value) })],
+                then: vec![Operation::Put(Put::of(lock(), value).with_lease(lease))],
                 otherwise: vec![Operation::Get(Get::of(Range::Key(lock())))],
             }),
+            (84..90, _) => expiring_write(&key, value, change.number),
             (90..95, _) => Command::Txn(Txn::publish(key, value)),
             (95..100, _) => {
                 Command::Txn(Txn::of([Operation::Publish(Publish::of(key, value)), put]))

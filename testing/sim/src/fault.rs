@@ -24,6 +24,8 @@ pub(crate) enum Fault {
     Pause,
     /// The clock of a node jumps forward.
     ClockJump,
+    /// Only the wall clock of a node jumps, forward or back, until the node restarts.
+    WallClockJump,
     /// All messages from one node to another are dropped, in one direction only.
     CutOneWay,
     /// No message passes between two nodes in either direction.
@@ -115,6 +117,7 @@ impl Fault {
         Self::KillAll,
         Self::Pause,
         Self::ClockJump,
+        Self::WallClockJump,
         Self::CutOneWay,
         Self::CutTwoWay,
         Self::Isolate,
@@ -180,6 +183,7 @@ impl Fault {
             Self::KillAll => "kill-all",
             Self::Pause => "pause",
             Self::ClockJump => "clock-jump",
+            Self::WallClockJump => "wall-clock-jump",
             Self::CutOneWay => "cut-one-way",
             Self::CutTwoWay => "cut",
             Self::Isolate => "isolate",

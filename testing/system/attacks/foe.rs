@@ -125,7 +125,7 @@ pub(crate) fn txn_request(api: Api, txn: &Txn) -> Ask {
         }
         (Operation::Put(put), _) => {
             let key = keys(api, &Range::Key(put.key.clone()));
-            let lease = put.lease.unwrap().0;
+            let lease = put.lifetime.lease().0;
             let name = (lease != 0).then(|| format!("l{lease}"));
             match api {
                 Api::Http => json!({ "write": with(key, json!({ "value": "", "lease": name })) }),

@@ -120,7 +120,7 @@ async fn take_lock(client: &Client) -> (LeaseId, String) {
     let grant = Command::Grant { lease, ttl: Millis(LOCK_TTL.as_millis() as u64), key: None };
     client.router().command(grant, ChangeOptions::default()).await.unwrap();
     let key = format!("app/lock/{:016x}", lease.0);
-    let put = Put { lease: Some(lease), ..Put::of(key.as_str().into(), "".into()) };
+    let put = Put::of(key.as_str().into(), "".into()).with_lease(lease);
     client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
     (lease, key)
 }

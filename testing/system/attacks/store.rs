@@ -168,8 +168,7 @@ async fn leases(target: Target) -> Outcome<()> {
 
 pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
     for first in (0..keys).step_by(1_000) {
-        let put =
-            |n| Put { lease: Some(lease), ..Put::of(format!("{prefix}{n}").into(), "v".into()) };
+        let put = |n| Put::of(format!("{prefix}{n}").into(), "v".into()).with_lease(lease);
         let puts: Vec<_> = (first..first + 1_000).map(put).map(Operation::Put).collect();
         client.router().txn(Txn::of(puts)).await.unwrap();
     }
@@ -180,8 +179,7 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
 async fn failing_deletes(target: Target) -> Outcome<()> {
     let foe = Foe::connect(target).await?;
     fill(&foe.alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
-    let fails =
-        Operation::Put(Put { lease: Some(LeaseId(9)), ..Put::of("app/k".into(), "".into()) });
+    let fails = Operation::Put(Put::of("app/k".into(), "".into()).with_lease(LeaseId(9)));
     let delete = async |number| {
         let prefix = if number % 2 == 0 { "app/own/" } else { "app/many/" };
         let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));

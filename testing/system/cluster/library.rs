@@ -186,7 +186,7 @@ fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let lease = client.lease(Duration::from_secs(1)).await.unwrap();
-        let put = Put { lease: Some(lease.id()), ..Put::of("here".into(), "v".into()) };
+        let put = Put::of("here".into(), "v".into()).with_lease(lease.id());
         let txn = Txn::of([Operation::Put(put)]);
         client.router().txn_with(txn, ChangeOptions::default()).await.unwrap();
         let granted_until = lease.alive_until();

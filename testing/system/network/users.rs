@@ -233,7 +233,7 @@ async fn expire(client: Client, progress: Arc<Mutex<Progress>>) {
         let grant = Command::Grant { lease, ttl: Millis(KEY_TTL.as_millis() as u64), key: None };
         client.router().command(grant, ChangeOptions::default()).await.unwrap();
         let granted = Instant::now();
-        let put = Put { lease: Some(lease), ..Put::of(key.clone(), "here".into()) };
+        let put = Put::of(key.clone(), "here".into()).with_lease(lease);
         // The lease may expire first, if this write has to wait.
         if client.router().txn(Txn::of([Operation::Put(put)])).await.is_ok() {
             wait_for_key(client.router(), &key, |item| item.is_none().then_some(())).await.unwrap();

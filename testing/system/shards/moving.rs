@@ -25,7 +25,7 @@ async fn next(changes: &mut Changes, count: usize) -> Vec<String> {
 
 async fn write_leased(client: &Client, key: &str, ttl: Duration) -> Lease {
     let lease = client.lease_for(key, ttl).await.unwrap();
-    let put = Put { lease: Some(lease.id()), ..Put::of(key.into(), "here".into()) };
+    let put = Put::of(key.into(), "here".into()).with_lease(lease.id());
     client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
     lease
 }

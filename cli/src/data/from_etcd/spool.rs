@@ -55,7 +55,7 @@ impl Spool {
         self.file.read_exact_at(&mut bytes, spooled.offset).map_err(unusable)?;
         let mut value = Bytes::from(bytes);
         let key = value.split_to(spooled.key_bytes as usize);
-        Ok(Put { lease: Some(spooled.lease), ..Put::of(key.into(), value.into()) })
+        Ok(Put::of(key.into(), value.into()).with_lease(spooled.lease))
     }
 }
 

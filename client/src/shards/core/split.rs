@@ -104,7 +104,7 @@ impl Owners<'_> {
 fn holds_piece_by_piece(compare: &Compare) -> bool {
     let number = match compare.target {
         Target::Unchanged(_) => return true,
-        Target::Value(_) => return false,
+        Target::Value(_) | Target::Number(_) => return false,
         Target::Created(revision) | Target::Modified(revision) => revision.0,
         Target::Changes(number) | Target::Lease(LeaseId(number)) => number,
     };

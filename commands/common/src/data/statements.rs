@@ -1,17 +1,13 @@
 //! Parses the statements of `txn` and `add`, which change keys atomically. `add` is a transaction with one statement.
-//!
-//! The store can compare values but cannot do arithmetic. The client therefore reads the numeric keys first, and
-//! retries the transaction if one of them has changed since.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_admin::json::item_json;
 use quorate_client::router::command::{
-    Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
-    Txn, TxnResult,
+    Add, Compare, Delete, Get, Lifetime, Operation, OperationResult, Publish, Put, Range, Relation,
+    Target, Txn,
 };
-use quorate_client::{Key, Lease, Revision};
+use quorate_client::{Key, Revision};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -22,52 +18,9 @@ use crate::args;
 use crate::exit::Failure;
 use crate::output::CommandOutput;
 
-/// The error message for a transaction that timed out because other clients kept changing its numeric keys.
-pub const CONTENDED: &str =
-    "not done: other clients kept changing these keys until the timeout; try again";
-
 /// The parsed lines of a transaction.
 #[derive(Debug, Default)]
-pub struct Statements {
-    /// Conditions that the store can check.
-    compares: Vec<Compare>,
-    number_conditions: Vec<NumberCondition>,
-    then: Branch,
-    otherwise: Branch,
-}
-
-/// `if KEY >= N`.
-#[derive(Debug)]
-struct NumberCondition {
-    key: Key,
-    is: fn(&i64, &i64) -> bool,
-    than: i64,
-}
-
-#[derive(Debug, Default)]
-struct Branch {
-    operations: Vec<Operation>,
-    adds: Vec<AddLine>,
-    /// The `--ttl` of writes, by their index in `operations`.
-    ttls: BTreeMap<usize, Duration>,
-}
-
-/// `add KEY N`.
-#[derive(Debug)]
-struct AddLine {
-    key: Key,
-    more: i64,
-    /// Applies only if the key is new.
-    ttl: Option<Duration>,
-    /// The number of other operations that precede this line.
-    after: usize,
-}
-
-/// The keys that must hold numbers, as they were read. A missing key maps to `None`.
-pub type Numbers = BTreeMap<Key, Option<Item>>;
-
-/// The lease for each key that gets a time to live.
-pub type Leases = BTreeMap<(Key, Duration), Lease>;
+pub struct Statements(Txn);
 
 impl Statements {
     /// Reads and parses the arguments of `txn`: its lines, `-` for standard input, or a file.
@@ -98,140 +51,17 @@ impl Statements {
     }
 
     /// Creates the transaction for the `add` command.
-    pub fn add(key: Key, more: i64, ttl: Option<Duration>) -> Self {
-        let mut then = Branch::default();
-        then.add(key, more, ttl);
-        Self { then, ..Self::default() }
+    pub fn add(key: Key, amount: i64, ttl: Option<Duration>) -> Self {
+        Self(Txn::of([Operation::Add(Add { key, amount, ttl: ttl.map(Into::into) })]))
     }
 
-    /// Whether any line has `--ttl`.
+    /// Whether any line gives a key a TTL.
     pub fn has_ttl(&self) -> bool {
-        let has_ttl = |branch: &Branch| {
-            !branch.ttls.is_empty() || branch.adds.iter().any(|add| add.ttl.is_some())
-        };
-        has_ttl(&self.then) || has_ttl(&self.otherwise)
+        self.0.footprints().any(|it| it.ttl.is_some())
     }
 
-    /// Reads the keys that must hold numbers, calling `query` at most once.
-    pub async fn read_numbers<Answer: Future<Output = Result<TxnResult, Failure>>>(
-        &self,
-        query: impl FnOnce(Txn) -> Answer,
-    ) -> Result<Numbers, Failure> {
-        let adds = self.then.adds.iter().chain(&self.otherwise.adds).map(|add| &add.key);
-        let compared = self.number_conditions.iter().map(|condition| &condition.key);
-        let keys: BTreeSet<_> = compared.chain(adds).cloned().collect();
-        if keys.is_empty() {
-            return Ok(Numbers::new());
-        }
-        let gets = keys.iter().map(|key| Operation::Get(Get::of(Range::Key(key.clone()))));
-        let gets = Txn::of(gets.collect::<Vec<_>>());
-        let items = query(gets).await?.results.into_iter().map(|done| match done {
-            OperationResult::Get(got) => got.items.into_iter().next(),
-            _ => None,
-        });
-        Ok(keys.into_iter().zip(items).collect())
-    }
-
-    /// Returns the keys that need a lease: in the `then` branch if `held` is true, otherwise in the `else` branch.
-    pub fn ttls(&self, held: bool, numbers: &Numbers) -> Vec<(Key, Duration)> {
-        self.branch(held).ttls(numbers)
-    }
-
-    /// Fails if the store took a branch in which a sum could not be computed. Nothing was changed in that case, because
-    /// such a branch is sent without its operations.
-    pub fn check_taken(&self, held: bool, numbers: &Numbers) -> Result<(), Failure> {
-        self.branch(held).sums(numbers).map(drop)
-    }
-
-    fn branch(&self, held: bool) -> &Branch {
-        if held { &self.then } else { &self.otherwise }
-    }
-
-    /// Builds the transaction from the values in `numbers`. It is nested in an outer transaction, which checks that
-    /// those keys have not changed since they were read.
-    ///
-    /// Only the store knows which branch it will take. A branch whose sums cannot be computed is therefore not an error
-    /// yet, and is sent without operations.
-    pub fn txn(&self, numbers: &Numbers, leases: &Leases) -> Result<Txn, Failure> {
-        let operations = |branch: &Branch| branch.operations(numbers, leases).unwrap_or_default();
-        let mut inner = Txn {
-            compares: self.compares.clone(),
-            then: operations(&self.then),
-            otherwise: operations(&self.otherwise),
-        };
-        for condition in &self.number_conditions {
-            if !condition.holds(numbers)? {
-                inner.compares.push(never(&condition.key));
-            }
-        }
-        let unchanged = numbers.iter().map(|(key, item)| Compare {
-            range: Range::Key(key.clone()),
-            relation: Relation::Equal,
-            target: Target::Modified(item.as_ref().map_or(Revision(0), |item| item.modified)),
-        });
-        Ok(Txn { compares: unchanged.collect(), ..Txn::of([Operation::Txn(Box::new(inner))]) })
-    }
-}
-
-impl NumberCondition {
-    fn holds(&self, numbers: &Numbers) -> Result<bool, Failure> {
-        let number = whole_number(numbers, &self.key)?;
-        Ok((self.is)(&number, &self.than))
-    }
-}
-
-/// Returns a condition on this key that is always false, because no revision is below zero.
-fn never(key: &Key) -> Compare {
-    Compare {
-        range: Range::Key(key.clone()),
-        relation: Relation::Less,
-        target: Target::Modified(Revision(0)),
-    }
-}
-
-impl Branch {
-    fn is_empty(&self) -> bool {
-        self.operations.is_empty() && self.adds.is_empty()
-    }
-
-    /// Returns the new numbers. Fails if a key does not hold a number, or a sum overflows.
-    fn sums(&self, numbers: &Numbers) -> Result<Vec<i64>, Failure> {
-        self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
-    }
-
-    fn add(&mut self, key: Key, more: i64, ttl: Option<Duration>) {
-        self.adds.push(AddLine { key, more, ttl, after: self.operations.len() });
-    }
-
-    /// The keys that need a lease, with its time to live.
-    fn ttls(&self, numbers: &Numbers) -> Vec<(Key, Duration)> {
-        let new_counters = self.adds.iter().filter(|add| numbers[&add.key].is_none());
-        let written = self.ttls.iter().filter_map(|(at, ttl)| match &self.operations[*at] {
-            Operation::Put(put) => Some((put.key.clone(), *ttl)),
-            _ => None,
-        });
-        new_counters.filter_map(|add| Some((add.key.clone(), add.ttl?))).chain(written).collect()
-    }
-
-    /// All operations, in the order of their lines.
-    fn operations(&self, numbers: &Numbers, leases: &Leases) -> Result<Vec<Operation>, Failure> {
-        let mut operations = self.operations.clone();
-        for (at, ttl) in &self.ttls {
-            if let Operation::Put(put) = &mut operations[*at] {
-                put.lease = Some(leases[&(put.key.clone(), *ttl)].id());
-            }
-        }
-        for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
-            let put = Put::of(add.key.clone(), sum.to_string().into());
-            let lease = match (&numbers[&add.key], add.ttl) {
-                // `None` keeps the existing lease of a key. A new key has no lease to keep.
-                (Some(_), _) => None,
-                (None, Some(ttl)) => Some(leases[&(add.key.clone(), ttl)].id()),
-                (None, None) => put.lease,
-            };
-            operations.insert(add.after, Operation::Put(Put { lease, ..put }));
-        }
-        Ok(operations)
+    pub fn txn(&self) -> Txn {
+        self.0.clone()
     }
 }
 
@@ -268,6 +98,7 @@ enum ResultJson {
     Items(Vec<Json>),
     Delete { deleted: u64 },
     Put { written: bool },
+    Add { value: i64 },
     Publish { published: bool },
 }
 
@@ -290,12 +121,13 @@ pub fn txn_output(
                 results.push(ResultJson::Delete { deleted: *count });
             }
             OperationResult::Put { .. } => results.push(ResultJson::Put { written: true }),
+            OperationResult::Add(value) => results.push(ResultJson::Add { value: *value }),
             OperationResult::Publish => results.push(ResultJson::Publish { published: true }),
             OperationResult::Txn { .. } | OperationResult::Cursor(_) => {}
         }
     }
     let json = TxnJson { held, revision: revision.0, results };
-    if !held && statements.otherwise.is_empty() {
+    if !held && statements.0.otherwise.is_empty() {
         let why = "not done: a condition of the transaction is false".to_owned();
         return CommandOutput::unmet(why, json);
     }
@@ -304,25 +136,26 @@ pub fn txn_output(
     CommandOutput { data, ..CommandOutput::done(note, json) }
 }
 
-/// The output of a `txn` that was not applied.
-pub fn not_applied_output(why: &str, lock_lost: bool) -> CommandOutput {
-    CommandOutput::unmet(why.to_owned(), NotAppliedJson { held: false, lock_lost })
+/// The output of a `txn` that was not applied, because its lock was lost.
+pub fn not_applied_output(why: &str) -> CommandOutput {
+    CommandOutput::unmet(why.to_owned(), NotAppliedJson { held: false, lock_lost: true })
 }
 
-/// The output of an `add` that was applied to `numbers`.
+/// The output of an `add` that was applied.
 pub fn add_output(
     key: &str,
-    more: i64,
-    numbers: &Numbers,
+    results: &[OperationResult],
     revision: Revision,
 ) -> Result<CommandOutput, Failure> {
-    let value = sum(numbers, &key.into(), more)?;
+    let &[OperationResult::Add(value)] = results else {
+        return Err(Failure::refused("the response has no sum; check that the releases match"));
+    };
     Ok(CommandOutput::text(value.to_string(), AddedJson { key, value, revision: revision.0 }))
 }
 
-/// The output of an `add` that was not applied.
-pub fn not_added_output(key: &str, why: &str, lock_lost: bool) -> CommandOutput {
-    CommandOutput::unmet(why.to_owned(), NotAddedJson { key, done: false, lock_lost })
+/// The output of an `add` that was not applied, because its lock was lost.
+pub fn not_added_output(key: &str, why: &str) -> CommandOutput {
+    CommandOutput::unmet(why.to_owned(), NotAddedJson { key, done: false, lock_lost: true })
 }
 
 /// Rejects an argument with an unquoted line break. The argument may come from a variable, and must not be able to
@@ -340,7 +173,7 @@ fn check_line_breaks(line: &str, words: &[String]) -> Result<(), String> {
 }
 
 fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String> {
-    let mut txn = Statements::default();
+    let mut txn = Txn::default();
     let mut is_else = false;
     for line in lines {
         let words = split_words(line)?;
@@ -355,39 +188,18 @@ fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String>
                      checked against the values from before the transaction"
                 ));
             }
-            ["if", key, sign @ ("<" | "<=" | ">" | ">="), than] => {
-                let is = match *sign {
-                    "<" => i64::lt,
-                    "<=" => i64::le,
-                    ">" => i64::gt,
-                    _ => i64::ge,
-                };
-                let key = (*key).into();
-                let than = parse_number(than)?;
-                txn.number_conditions.push(NumberCondition { key, is, than });
-            }
             ["if", condition @ ..] => txn.compares.push(parse_condition(condition, line)?),
             command => {
                 let branch = if is_else { &mut txn.otherwise } else { &mut txn.then };
-                let (command, ttl) = split_ttl(command, line)?;
-                match command {
-                    ["add", key] => branch.add((*key).into(), 1, ttl),
-                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?, ttl),
-                    _ => {
-                        branch.ttls.extend(ttl.map(|ttl| (branch.operations.len(), ttl)));
-                        branch.operations.push(parse_operation(command, line)?);
-                    }
-                }
+                branch.push(parse_operation(command, line)?);
             }
         }
     }
-    check_adds(&txn.then)?;
-    check_adds(&txn.otherwise)?;
-    let is_empty = txn.compares.is_empty()
-        && txn.number_conditions.is_empty()
-        && txn.then.is_empty()
-        && txn.otherwise.is_empty();
-    if is_empty { Err("the transaction is empty".to_owned()) } else { Ok(txn) }
+    if txn.count() == 0 { Err("the transaction is empty".to_owned()) } else { Ok(Statements(txn)) }
+}
+
+fn parse_ttl(time: &str, line: &str) -> Result<Duration, String> {
+    args::parse_duration(time).map_err(|why| format!("invalid TTL in '{line}': {why}"))
 }
 
 /// Takes `--ttl TIME` off the end of a `write` or an `add`.
@@ -397,60 +209,33 @@ fn split_ttl<'a>(
 ) -> Result<(&'a [&'a str], Option<Duration>), String> {
     match words {
         ["write" | "put" | "set" | "add", _, .., "--ttl", time] => {
-            let ttl = crate::args::parse_duration(time)
-                .map_err(|why| format!("invalid --ttl in '{line}': {why}"))?;
-            Ok((&words[..words.len() - 2], Some(ttl)))
+            Ok((&words[..words.len() - 2], Some(parse_ttl(time, line)?)))
         }
         _ => Ok((words, None)),
     }
-}
-
-/// Parses the number in a key. A missing key counts as 0.
-fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
-    let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
-    value.as_str().ok().and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
-        let shown: String = value.escaped().to_string().chars().take(40).collect();
-        Failure::refused(format!("the value of {key} is '{shown}', which is not an integer"))
-    })
-}
-
-/// The number in a key, plus `more`.
-fn sum(numbers: &Numbers, key: &Key, more: i64) -> Result<i64, Failure> {
-    let old = whole_number(numbers, key)?;
-    old.checked_add(more).ok_or_else(|| {
-        Failure::refused(format!(
-            "cannot add {more} to {key}: its value is {old}, and the result would overflow a 64-bit integer"
-        ))
-    })
 }
 
 fn parse_number(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| format!("'{text}' is not an integer"))
 }
 
-/// Checks that no other line of the branch changes the key of an `add`. The `add` would ignore that change, because it
-/// uses the value from before the transaction.
-fn check_adds(branch: &Branch) -> Result<(), String> {
-    let changes = branch.operations.iter().filter(|it| !matches!(it, Operation::Publish(_)));
-    let others = Txn::of(changes.cloned().collect::<Vec<_>>());
-    let mut seen = BTreeSet::new();
-    for AddLine { key, .. } in &branch.adds {
-        let is_added_twice = !seen.insert(key);
-        let is_changed = others.footprints().any(|it| it.writes && it.range.contains(key));
-        if is_added_twice || is_changed {
-            return Err(format!(
-                "{key} is changed by an `add` and by another line; combine the two lines into one"
-            ));
-        }
-    }
-    Ok(())
-}
-
 fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
+    let (words, ttl) = split_ttl(words, line)?;
+    let add = |key: &str, amount| {
+        Operation::Add(Add { key: key.into(), amount, ttl: ttl.map(Into::into) })
+    };
+    let touch = |key: &str, lifetime| Operation::Put(Put { lifetime, ..Put::touch(key.into()) });
     Ok(match words {
+        ["add", key] => add(key, 1),
+        ["add", key, amount] => add(key, parse_number(amount)?),
+        ["expire", key, time] => touch(key, Lifetime::Ttl(parse_ttl(time, line)?.into())),
+        ["keep", key] => touch(key, Lifetime::PERMANENT),
         ["write" | "put" | "set", key, value] => {
             let value = take_value(value, false).map_err(|failure| failure.to_string())?;
-            Operation::Put(Put::of((*key).into(), value.into()))
+            Operation::Put(Put {
+                lifetime: Lifetime::of_ttl(ttl),
+                ..Put::of((*key).into(), value.into())
+            })
         }
         ["publish", key, value] => {
             let value = take_value(value, false).map_err(|failure| failure.to_string())?;
@@ -471,8 +256,8 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
         _ => {
             return Err(format!(
                 "'{line}' is not a valid command; expected write KEY VALUE, add KEY N, delete KEY, \
-                 delete --prefix P, delete --all, publish KEY VALUE, read KEY, list PREFIX, if ..., or \
-                 else. A value with spaces needs quotes"
+                 delete --prefix P, delete --all, expire KEY TIME, keep KEY, publish KEY VALUE, \
+                 read KEY, list PREFIX, if ..., or else. A value with spaces needs quotes"
             ));
         }
     })
@@ -505,6 +290,15 @@ fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
             let number = number.parse().map_err(|_| format!("'{number}' is not a revision"))?;
             compare(key, relation(sign)?, Target::Modified(Revision(number)))
         }
+        [key, sign @ ("<" | ">"), number] => {
+            compare(key, relation(sign)?, Target::Number(parse_number(number)?))
+        }
+        [key, sign @ ("<=" | ">="), number] => {
+            let bound = parse_number(number)?.checked_add(if sign == "<=" { 1 } else { -1 });
+            let bound =
+                bound.ok_or_else(|| format!("'{line}' holds for every number; remove it"))?;
+            compare(key, relation(&sign[..1])?, Target::Number(bound))
+        }
         [key, sign @ ("=" | "!="), value] => {
             compare(key, relation(sign)?, Target::Value(value.into()))
         }
@@ -515,22 +309,6 @@ fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_number_may_end_with_a_newline() {
-        let item = Item {
-            key: "a".into(),
-            value: "41\n".into(),
-            headers: Vec::new().into(),
-            created: Revision(1),
-            modified: Revision(1),
-            changes: 1,
-            lease: quorate_client::LeaseId::NONE,
-            time: quorate_protocol::time::Timestamp::default(),
-        };
-        let numbers = Numbers::from([("a".into(), Some(item))]);
-        assert_eq!(sum(&numbers, &"a".into(), 1).ok(), Some(42));
-    }
 
     #[test]
     fn an_invalid_line_names_the_correct_forms() {
@@ -546,10 +324,8 @@ mod tests {
             ("write a 'b", "not closed"),
             ("if a > b", "not an integer"),
             ("delete --prefix ''", "--all"),
-            ("add a\ndelete --prefix a", "another line"),
-            ("write a b --ttl soon", "invalid --ttl"),
+            ("write a b --ttl soon", "invalid TTL"),
             ("delete a --ttl 1s", "write KEY VALUE"),
-            ("add a\nadd a", "another line"),
             ("if a = 1\nelse\nif b = 1", "conditions come first"),
             ("add a -3\nif a >= 0", "conditions come first"),
             ("if a = 1\nread a\nif b = 1", "'if b = 1' must come before"),

@@ -11,7 +11,7 @@ use crate::list;
 use crate::range::Range;
 use crate::record::{Headers, Key, Value};
 use crate::shard::Moved;
-use crate::time::Timestamp;
+use crate::time::{Millis, Timestamp};
 use crate::units::{self, SIZES};
 
 /// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
@@ -29,7 +29,8 @@ pub const LEASES_OF_USER_MAX: usize = 100_000;
 pub const USER_KEYS_MAX: usize = 20_000;
 
 /// A stored key with its value and metadata.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(from = "EncodedItem")]
 pub struct Item {
     pub key: Key,
     /// The value. Empty if the read was `keys_only`.
@@ -42,8 +43,64 @@ pub struct Item {
     /// The number of changes to the key since it was created, including the creation.
     pub changes: u64,
     pub lease: LeaseId,
+    /// The TTL that the key was given, if `lease` is [its own](super::Lifetime::Ttl). It is not the remaining time.
+    pub ttl: Option<Millis>,
     /// The time of the key's last change, by the coordinator's clock.
     pub time: Timestamp,
+}
+
+/// The lease of a key together with its TTL. Both are encoded as one number, whose upper half is the TTL. Most keys have
+/// no TTL, and spend no byte on it. This also preserves the encoding that ledgers have signed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u128", into = "u128")]
+pub struct Expiry {
+    pub lease: LeaseId,
+    pub ttl: Option<Millis>,
+}
+
+impl Expiry {
+    pub const NEVER: Self = Self { lease: LeaseId::NONE, ttl: None };
+}
+
+impl From<u128> for Expiry {
+    fn from(both: u128) -> Self {
+        let ttl = Millis((both >> 64) as u64);
+        Self { lease: LeaseId(both as u64), ttl: (ttl.0 > 0).then_some(ttl) }
+    }
+}
+
+impl From<Expiry> for u128 {
+    fn from(Expiry { lease, ttl }: Expiry) -> Self {
+        Self::from(ttl.unwrap_or_default().0) << 64 | Self::from(lease.0)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct EncodedItem<K = Key, V = Value, H = Headers> {
+    key: K,
+    value: V,
+    headers: H,
+    created: Revision,
+    modified: Revision,
+    changes: u64,
+    expiry: Expiry,
+    time: Timestamp,
+}
+
+impl Serialize for Item {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let &Self { ref key, ref value, ref headers, created, modified, changes, time, .. } = self;
+        let expiry = Expiry { lease: self.lease, ttl: self.ttl };
+        EncodedItem { key, value, headers, created, modified, changes, expiry, time }.serialize(to)
+    }
+}
+
+impl From<EncodedItem> for Item {
+    fn from(item: EncodedItem) -> Self {
+        let EncodedItem { key, value, headers, created, modified, changes, expiry, time } = item;
+        let Expiry { lease, ttl } = expiry;
+        Self { key, value, headers, created, modified, changes, lease, ttl, time }
+    }
 }
 
 impl Item {
@@ -146,6 +203,8 @@ pub enum OperationResult {
     Publish,
     /// The cursor's revision. For a removed cursor, this is the revision that it had when it was removed.
     Cursor(Revision),
+    /// The new value of a counter.
+    Add(i64),
 }
 
 /// The keys that a `Get` found.
@@ -251,6 +310,15 @@ pub enum CommandError {
     /// The request exceeds a limit.
     #[error(transparent)]
     Limit(Box<LimitError>),
+    #[error(
+        "lease {lease} is the TTL of one key, so it cannot be renewed or used for another key; \
+         write the key again with a TTL, or grant a lease"
+    )]
+    LeaseIsTtl { lease: LeaseId },
+    #[error("the value of {key} is not an integer, so it cannot be used as a counter")]
+    NotANumber { key: Key },
+    #[error("cannot add to {key}, because the result would overflow a 64-bit integer")]
+    Overflow { key: Key },
 }
 
 /// The error for a request that exceeds a per-user limit. These limits protect other users.

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::range::Range;
 pub use answer::{
-    ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange,
+    ANSWER_BYTES_MAX, Answer, CommandError, Expiry, GetResult, ITEMS_MAX, Item, KeyChange,
     LEASES_OF_USER_MAX, LimitError, OperationResult, SCANNED_BYTES_MAX, ShardAnswer, ShardError,
     TxnResult, USER_KEYS_MAX, WatchPosition, WatchScope,
 };
@@ -32,7 +32,7 @@ pub use cursor::{
     Holdup, Pace, Pacing, SetCursor,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
-pub use operations::{Delete, Get, Publish, Put};
+pub use operations::{Add, Delete, Get, Lifetime, Publish, Put, parse_counter};
 pub use shard::{
     ATTEMPTS_MAX, Attempt, MovedLease, Plan, RANGES_MAX, SLICE_KEYS_MAX, ShardCommand, Slice,
     USERS_MAX, UserCopy,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
 use crate::record::{Headers, Key, Value};
+use crate::time::Millis;
 
 /// Reads the keys of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,24 +60,83 @@ pub struct Put {
     pub value: Option<Value>,
     /// The headers to store with `value`. If `value` is `None`, the old headers are kept.
     pub headers: Headers,
-    /// The new lease. `None` keeps the old one; then the key must exist.
-    pub lease: Option<LeaseId>,
+    pub lifetime: Lifetime,
     /// Also return the previous item.
     pub previous: bool,
+}
+
+/// Determines when a written key expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lifetime {
+    /// The key keeps its lease or its TTL. It must exist.
+    Unchanged,
+    /// The key is deleted when this lease ends.
+    Lease(LeaseId),
+    /// The key is deleted after this time. The write grants a lease for this key alone. That lease cannot be renewed,
+    /// and ends when the key leaves it.
+    Ttl(Millis),
+}
+
+impl Lifetime {
+    pub const PERMANENT: Self = Self::Lease(LeaseId::NONE);
+
+    /// Returns a TTL if there is one. Otherwise the key is permanent.
+    #[must_use]
+    pub fn of_ttl(ttl: Option<impl Into<Millis>>) -> Self {
+        ttl.map_or(Self::PERMANENT, |ttl| Self::Ttl(ttl.into()))
+    }
+
+    /// Returns the existing lease that the write names, or [`LeaseId::NONE`].
+    #[must_use]
+    pub fn lease(self) -> LeaseId {
+        if let Self::Lease(lease) = self { lease } else { LeaseId::NONE }
+    }
+
+    #[must_use]
+    pub fn ttl(self) -> Option<Millis> {
+        if let Self::Ttl(ttl) = self { Some(ttl) } else { None }
+    }
 }
 
 impl Put {
     /// Writes a value without a lease.
     #[must_use]
     pub fn of(key: Key, value: Value) -> Self {
-        Self { value: Some(value), lease: Some(LeaseId::NONE), ..Self::touch(key) }
+        Self { value: Some(value), lifetime: Lifetime::PERMANENT, ..Self::touch(key) }
     }
 
     /// Gives an existing key a new revision, and keeps its value and lease.
     #[must_use]
     pub fn touch(key: Key) -> Self {
-        Self { key, value: None, headers: Headers::default(), lease: None, previous: false }
+        Self {
+            key,
+            value: None,
+            headers: Headers::default(),
+            lifetime: Lifetime::Unchanged,
+            previous: false,
+        }
     }
+
+    /// Attaches the key to a lease.
+    #[must_use]
+    pub fn with_lease(self, lease: LeaseId) -> Self {
+        Self { lifetime: Lifetime::Lease(lease), ..self }
+    }
+}
+
+/// Adds to a counter: a key whose value is a decimal integer of 64 bits. A missing key counts as zero.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Add {
+    pub key: Key,
+    pub amount: i64,
+    /// The TTL of the key if this operation creates it. An existing key keeps its lease or its TTL.
+    pub ttl: Option<Millis>,
+}
+
+/// Parses the value of a counter. White space around the number is ignored.
+#[must_use]
+pub fn parse_counter(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
 
 /// Publishes an event. An event consumes a revision but changes no key. Watchers of the key receive it if they ask for

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::cursor::{CURSOR_RANGE_BYTES_MAX, CursorName, SetCursor};
 use super::nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX, bounded};
-use super::operations::{Delete, Get, Publish, Put};
+use super::operations::{Add, Delete, Get, Publish, Put};
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
 use crate::record::{HEADERS_BYTES_MAX, Key, Value};
+use crate::time::Millis;
 
 /// The error message for a request that uses a system key.
 pub const SYSTEM_KEYS_ARE_RESERVED: &str =
@@ -203,6 +204,8 @@ impl Txn {
         self.footprints().find_map(|it| {
             if is_reserved(&it.range) && !it.is_system {
                 Some(SYSTEM_KEYS_ARE_RESERVED.to_owned())
+            } else if it.ttl == Some(Millis(0)) {
+                Some("a time to live must be at least 1 millisecond".to_owned())
             } else if it.header_bytes > HEADERS_BYTES_MAX {
                 let bytes = it.header_bytes;
                 Some(format!("the headers have {bytes} bytes; the limit is {HEADERS_BYTES_MAX}"))
@@ -261,6 +264,8 @@ pub enum Target {
     /// Holds if no key in the range was written or deleted after this revision. The relation is ignored. The condition
     /// fails if the history does not reach back that far, or if the range has moved here from another shard since then.
     Unchanged(Revision),
+    /// The key's value as a [counter](Add). The transaction fails if the value is not an integer.
+    Number(i64),
 }
 
 /// One operation of a transaction.
@@ -275,6 +280,7 @@ pub enum Operation {
     SetCursor(Box<SetCursor>),
     /// Removes a cursor. Fails while a lease holds the cursor.
     RemoveCursor(CursorName),
+    Add(Add),
 }
 
 /// Describes an operation for code that inspects it without executing it.
@@ -302,6 +308,10 @@ pub struct Footprint<'a> {
     pub value: Option<&'a Value>,
     /// The lease to which the operation attaches a key, or the lease that holds its cursor.
     pub lease: LeaseId,
+    /// The TTL that the operation may give to a key.
+    pub ttl: Option<Millis>,
+    /// The amount that the operation adds to a counter.
+    pub amount: Option<i64>,
     /// Whether the operation reads system keys, which only an administrator may do.
     pub is_system: bool,
     /// The earlier revision at which the operation reads, if any.
@@ -323,6 +333,8 @@ impl<'a> Footprint<'a> {
             grows: false,
             value: None,
             lease: LeaseId::NONE,
+            ttl: None,
+            amount: None,
             is_system: false,
             at: None,
             header_bytes: 0,
@@ -348,8 +360,17 @@ impl Operation {
                 grows: true,
                 value: put.value.as_ref(),
                 header_bytes: put.headers.len(),
-                lease: put.lease.unwrap_or(LeaseId::NONE),
+                lease: put.lifetime.lease(),
+                ttl: put.lifetime.ttl(),
                 ..Footprint::of("store.write", Cow::Owned(Range::Key(put.key.clone())))
+            },
+            Self::Add(add) => Footprint {
+                reads: true,
+                writes: true,
+                grows: true,
+                ttl: add.ttl,
+                amount: Some(add.amount),
+                ..Footprint::of("store.write", Cow::Owned(Range::Key(add.key.clone())))
             },
             Self::Delete(delete) => Footprint {
                 reads: delete.previous,

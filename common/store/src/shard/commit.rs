@@ -221,13 +221,17 @@ impl Store {
         }
     }
 
-    /// Returns the puts of all prepared transactions, or nothing if none of them writes in this range.
-    pub(crate) fn prepared_puts(&self, range: &Range) -> impl Iterator<Item = &Put> {
+    /// Returns the keys to which prepared transactions write a value, each with the maximum size of that value. Returns
+    /// nothing if none of them writes in this range.
+    pub(crate) fn prepared_values(&self, range: &Range) -> impl Iterator<Item = (&Key, usize)> {
         let shard = self.shard.as_deref().filter(|shard| shard.locks.blocks(range, Mode::Shared));
         let prepared = shard.into_iter().flat_map(|shard| shard.prepared.values());
         prepared.flat_map(|(prepared, _)| &prepared.writes.then).filter_map(|operation| {
             match operation {
-                Operation::Put(put) => Some(put),
+                Operation::Put(put) => {
+                    Some((&put.key, put.value.as_ref()?.len() + put.headers.len()))
+                }
+                Operation::Add(add) => Some((&add.key, "-9223372036854775808".len())),
                 _ => None,
             }
         })

@@ -173,7 +173,7 @@ impl Store {
 
     /// Returns the leases that move with a slice. The cost does not depend on the leases of other slices.
     fn leases_in(&self, range: &Range) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
-        let attached = self.moving(range).map(|(_, record)| record.metadata().lease);
+        let attached = self.moving(range).map(|(_, record)| record.lease());
         let located = self.leases.located_in(range).map(|(_, id)| id);
         self.moving_leases(range, attached.chain(located).collect::<BTreeSet<_>>())
     }
@@ -261,7 +261,7 @@ impl Store {
             self.leases.located_in(range).map(|(key, lease)| (key.clone(), (lease, LEASE_BYTES)));
         let stored = self
             .moving(range)
-            .map(|(key, record)| (key, (record.metadata().lease, bytes_of(record) as u64)));
+            .map(|(key, record)| (key, (record.lease(), bytes_of(record) as u64)));
         let mut bytes = 0;
         let mut reach = None::<Key>;
         let mut queue = None::<Vec<u8>>;
@@ -377,11 +377,14 @@ impl Store {
         at: EntryId,
         origin: &Origin,
     ) {
+        let items = Vec::from_iter(items);
+        let ttls: BTreeSet<_> = items.iter().filter_map(|it| it.ttl.and(Some(it.lease))).collect();
         for MovedLease { id, ttl, owner, key } in leases {
-            self.leases.adopt(
-                id,
-                Lease { granted_at: at.index, ttl, owner, key: Some(key), keys: BTreeSet::new() },
-            );
+            let lease = Lease::new(at.index, ttl, owner, Some(key));
+            match ttls.contains(&id) {
+                true => self.leases.adopt_ttl(id, lease),
+                false => self.leases.adopt(id, lease),
+            }
         }
         for item in items {
             let key = item.key.clone();

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use quorate_protocol::command::{
-    Answer, Command, CommandError, Compare, Delete, Get, GetResult, Item, Operation,
+    Answer, Command, CommandError, Compare, Delete, Get, GetResult, Item, Lifetime, Operation,
     OperationResult, Publish, Put, Range, Relation, Target, Txn, TxnResult, WatchPosition,
     WatchScope,
 };
@@ -56,7 +56,9 @@ impl Model {
         let is_so = |item: Option<&Item>| {
             let number = |of: fn(&Item) -> u64| item.map_or(0, of);
             let order = match target {
-                Target::Unchanged(_) => unreachable!("the model has no such condition"),
+                Target::Unchanged(_) | Target::Number(_) => {
+                    unreachable!("the model has no such condition")
+                }
                 Target::Created(it) => number(|item| item.created.0).cmp(&it.0),
                 Target::Modified(it) => number(|item| item.modified.0).cmp(&it.0),
                 Target::Changes(it) => number(|item| item.changes).cmp(it),
@@ -121,7 +123,7 @@ impl Model {
                 Operation::Get(get) => OperationResult::Get(self.get(get, now)?),
                 Operation::Put(put) => self.put(put)?,
                 Operation::Publish(event) => self.publish(event.clone()),
-                Operation::SetCursor(_) | Operation::RemoveCursor(_) => {
+                Operation::SetCursor(_) | Operation::RemoveCursor(_) | Operation::Add(_) => {
                     unreachable!("the scripts test these")
                 }
                 Operation::Delete(Delete { range, previous }) => {
@@ -154,6 +156,7 @@ impl Model {
             modified: from,
             changes: 1,
             lease: LeaseId::NONE,
+            ttl: None,
             time: self.time,
         };
         self.entry_ids.push(Held { from, key, item: Some(item), is_event: true });
@@ -172,9 +175,10 @@ impl Model {
             Some(value) => (value.clone(), put.headers.clone()),
             None => before.clone().map(|it| (it.value, it.headers)).ok_or_else(no_key)?,
         };
-        let lease = match put.lease {
-            Some(lease) => lease,
-            None => before.as_ref().ok_or_else(no_key)?.lease,
+        let lease = match put.lifetime {
+            Lifetime::Lease(lease) => lease,
+            Lifetime::Ttl(_) => unreachable!("the scripts test these"),
+            Lifetime::Unchanged => before.as_ref().ok_or_else(no_key)?.lease,
         };
         if lease != LeaseId::NONE && !self.leases.contains(&lease) {
             return Err(CommandError::NoLease { lease });
@@ -182,8 +186,17 @@ impl Model {
         let created = before.as_ref().map_or(now, |it| it.created);
         let changes = before.as_ref().map_or(0, |it| it.changes) + 1;
         let time = self.time;
-        let item =
-            Item { key: key.clone(), value, headers, created, modified: now, changes, lease, time };
+        let item = Item {
+            key: key.clone(),
+            value,
+            headers,
+            created,
+            modified: now,
+            changes,
+            lease,
+            ttl: None,
+            time,
+        };
         self.change(key, Some(item))?;
         Ok(OperationResult::Put { previous: before.filter(|_| put.previous).map(Box::new) })
     }
@@ -307,7 +320,8 @@ fn operation() -> impl Strategy<Value = Operation> {
     let content = (prop::option::weighted(0.9, value()), headers());
     let put = (key(), content, prop::option::of(lease()), any::<bool>()).prop_map(
         |(key, (value, headers), lease, previous)| {
-            Operation::Put(Put { key, value, headers, lease, previous })
+            let lifetime = lease.map_or(Lifetime::Unchanged, Lifetime::Lease);
+            Operation::Put(Put { key, value, headers, lifetime, previous })
         },
     );
     let publish = (key(), value(), headers())

@@ -7,9 +7,9 @@ use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
-    Answer, Barrier, Command, Compare, Cursor, CursorChange, CursorInfo, Delete, Get, Operation,
-    Publish, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition,
-    WatchScope,
+    Add, Answer, Barrier, Command, Compare, Cursor, CursorChange, CursorInfo, Delete, Get,
+    Lifetime, Operation, Publish, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn,
+    WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
@@ -17,7 +17,7 @@ use quorate_protocol::ids::{ClientId, Epoch, Incarnation, Index, LeaseId, Reques
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::StateMemory;
-use quorate_protocol::time::{Millis, Timestamp};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_protocol::view::View;
 
 use super::access;
@@ -124,20 +124,25 @@ fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
         "put" => {
             let key = key(args.word().ok_or("no key")?);
             let value = args.word().ok_or("no value")?.repeat(args.key("times")?.unwrap_or(1));
-            let lease = match args.text("lease") {
-                None => Some(LeaseId::NONE),
-                Some("keep") => None,
-                Some(lease) => Some(parse(lease)?),
+            let lifetime = match (args.text("lease"), args.key("ttl")?.map(Millis)) {
+                (None, ttl) => Lifetime::of_ttl(ttl),
+                (Some("keep"), _) => Lifetime::Unchanged,
+                (Some(lease), _) => Lifetime::Lease(parse(lease)?),
             };
             let value = (value != "keep").then(|| Value::from(value));
             Operation::Put(Put {
                 key,
                 value,
                 headers: headers(args),
-                lease,
+                lifetime,
                 previous: args.flag("prev"),
             })
         }
+        "add" => Operation::Add(Add {
+            key: key(args.word().ok_or("no key")?),
+            amount: args.take()?,
+            ttl: args.key("ttl")?.map(Millis),
+        }),
         "delete" => {
             let range = range(args.word().ok_or("no key")?);
             Operation::Delete(Delete { range, previous: args.flag("prev") })
@@ -176,6 +181,7 @@ fn compare(args: &mut Args<'_>) -> ScriptResult<Compare> {
         "changes" => Target::Changes(parse(with)?),
         "lease" => Target::Lease(parse(with)?),
         "unchanged" => Target::Unchanged(parse(with)?),
+        "number" => Target::Number(parse(with)?),
         "value" => Target::Value(with.into()),
         other => return Err(format!("nothing called {other}").into()),
     };
@@ -290,7 +296,7 @@ impl Runner {
     fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
-            "put" | "delete" | "get" | "publish" | "cursor" | "remove-cursor" => {
+            "put" | "add" | "delete" | "get" | "publish" | "cursor" | "remove-cursor" => {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {
@@ -394,6 +400,19 @@ impl Runner {
                 let leases: Vec<_> = leases.map(|(id, _)| id.to_string()).collect();
                 format!("[{}]\n", leases.join(", "))
             }
+            "clock" => {
+                self.store.set_time(Moment(0) + Millis(args.take()?));
+                String::new()
+            }
+            "ttls" => {
+                let mut output = String::new();
+                for (at, id) in self.store.ttls_from(Moment(0)) {
+                    let key =
+                        self.store.lease(id).and_then(|it| it.key.as_ref()).ok_or("no key")?;
+                    writeln!(output, "{key} has {id} until {at}")?;
+                }
+                output
+            }
             "memory" => {
                 let StateMemory { keys, history, sessions, leases } = self.store.memory();
                 format!(
@@ -451,10 +470,10 @@ impl Runner {
             "fill" => {
                 let count: usize = args.take()?;
                 let prefix = args.text("prefix").unwrap_or("k");
-                let lease = Some(args.key("lease")?.unwrap_or(LeaseId::NONE));
+                let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
                 for at in 0..count {
                     let put =
-                        Put { lease, ..Put::of(key(&format!("{prefix}{at:06}")), "v".into()) };
+                        Put::of(key(&format!("{prefix}{at:06}")), "v".into()).with_lease(lease);
                     let _ = self.apply(Command::Txn(Txn::of([Operation::Put(put)])));
                 }
             }

@@ -69,9 +69,12 @@ pub(super) struct Item {
     revision: u64,
     /// The revision at which the key was created.
     created: u64,
-    /// The id of the key's lease, if the key expires.
+    /// The id of the key's lease, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
+    /// The time to live that the key was given, in milliseconds. It is not the remaining time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
 }
 
 impl Item {
@@ -82,12 +85,13 @@ impl Item {
             revision: item.modified.0,
             created: item.created.0,
             lease: lease_of(item),
+            ttl_ms: item.ttl.map(|ttl| ttl.0),
         }
     }
 }
 
 fn lease_of(item: &command::Item) -> Option<String> {
-    (item.lease != LeaseId::NONE).then(|| item.lease.to_string())
+    (item.lease != LeaseId::NONE && item.ttl.is_none()).then(|| item.lease.to_string())
 }
 
 /// A change of one key, or a published event.

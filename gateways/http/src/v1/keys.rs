@@ -4,18 +4,17 @@ use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIF
 use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use quorate_client::router::Router;
 use quorate_client::router::command::{
-    Compare, Get, Operation, Put, Range, Relation, Target, Txn, TxnResult,
+    Compare, Get, Lifetime, Operation, Put, Range, Relation, Target, Txn, TxnResult,
 };
-use quorate_client::router::{ChangeOptions, Leases, Router};
 use quorate_client::{Key, Revision};
 use quorate_gateway::PAGE_BYTES;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::json::{Applied, RawValue, respond};
-use super::leases::new_lease;
-use super::parameters::{Consistency, LeaseName, key_of, read_options};
+use super::parameters::{Consistency, LeaseName, key_of, lifetime_of, read_options};
 use crate::caller::HttpCaller;
 use crate::input::{Flag, Query, RevisionParameter, Time, Upload, is_set, number};
 use crate::problem::{Code, Problem};
@@ -123,30 +122,16 @@ pub(super) async fn write(
 ) -> Result<Response, Problem> {
     let key = key_of(&uri, key)?;
     let compares = conditions(&key, &headers)?;
-    let mut put = Put::of(key.clone(), value.into());
-    match (ttl, lease, is_set(keep_lease)) {
-        (None, None, false) => {}
-        (Some(ttl), None, false) => {
-            put.lease = Some(new_lease(&caller.client, ttl, Some(key.clone())).await?.id);
+    let lifetime = match (lifetime_of(ttl, lease.as_ref())?, is_set(keep_lease)) {
+        (lifetime, false) => lifetime,
+        (Lifetime::PERMANENT, true) => Lifetime::Unchanged,
+        (_, true) => {
+            let why = "`keep_lease` cannot be combined with `ttl` or `lease`; specify only one";
+            return Err(Problem::new(Code::Invalid, why));
         }
-        (None, Some(lease), false) => put.lease = Some(lease.id),
-        (None, None, true) => put.lease = None,
-        _ => {
-            return Err(Problem::new(
-                Code::Invalid,
-                "specify only one of the parameters `ttl`, `lease` and `keep_lease`",
-            ));
-        }
-    }
-    let own_lease = put.lease.filter(|_| ttl.is_some());
-    let written = apply(&caller.client, &key, compares, Txn::of([Operation::Put(put)])).await;
-    if let (Some(lease), Err(problem)) = (own_lease, &written)
-        && !matches!(problem.code(), Code::OutcomeUnknown | Code::Unavailable)
-    {
-        // No key is attached to the lease. If revoking it fails, it expires anyway.
-        let _ = Leases::of_key(&caller.client, &key).revoke(lease, ChangeOptions::default()).await;
-    }
-    let revision = written?.revision;
+    };
+    let put = Operation::Put(Put { lifetime, ..Put::of(key.clone(), value.into()) });
+    let revision = apply(&caller.client, &key, compares, Txn::of([put])).await?.revision;
     Ok((etag(revision), respond(&Applied { revision: revision.0 })).into_response())
 }
 
@@ -233,7 +218,7 @@ async fn apply(
     }
 }
 
-fn no_such_key(key: &Key) -> Problem {
+pub(super) fn no_such_key(key: &Key) -> Problem {
     let hint = match key.as_bytes().ends_with(b"/") {
         true => {
             "; GET /v1/kv?prefix= lists the keys with this prefix, and POST /v1/txn can delete \

@@ -56,11 +56,7 @@ pub(super) async fn grant(
     Ok((StatusCode::CREATED, respond(&lease)).into_response())
 }
 
-pub(super) async fn new_lease(
-    client: &Router,
-    ttl: Time,
-    key: Option<Key>,
-) -> Result<LeaseName, Problem> {
+async fn new_lease(client: &Router, ttl: Time, key: Option<Key>) -> Result<LeaseName, Problem> {
     let ttl = Millis(ttl.ttl()?.as_millis() as u64);
     // The id zero means no lease. The highest bit is cleared, because etcd clients use signed ids.
     let id = LeaseId((getrandom::u64().expect("the system gives out randomness") >> 1).max(1));

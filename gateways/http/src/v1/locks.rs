@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use quorate_client::router::command::{ANSWER_BYTES_MAX, Get, Operation, Put, Range, Txn};
+use quorate_client::router::command::{
+    ANSWER_BYTES_MAX, Get, Lifetime, Operation, Put, Range, Txn,
+};
 use quorate_client::router::{LOCKS_PREFIX, Leases, LockQueue, Router, held_condition};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
@@ -194,7 +196,7 @@ async fn enqueue(
     let txn = Txn {
         compares: vec![held_condition(key.clone(), Revision(0))],
         then: vec![Operation::Put(Put {
-            lease: Some(lease),
+            lifetime: Lifetime::Lease(lease),
             ..Put::of(key.clone(), value.into())
         })],
         otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone())))],

@@ -3,6 +3,7 @@
 //!
 //! The modules are:
 //! * `keys`, `list`, `history`: one key, a page of keys, and the history of a key.
+//! * `operations`: counters, TTLs and events.
 //! * `watch`: changes as server-sent events.
 //! * `position`: event ids and continuation tokens.
 //! * `txn`, `leases`, `locks`: transactions, leases and locks.
@@ -11,6 +12,7 @@
 //! * `openapi`: the parts of the OpenAPI document that belong to no handler.
 
 mod keys;
+mod operations;
 mod list;
 mod history;
 mod watch;
@@ -43,6 +45,11 @@ impl Api {
         let (with_login, mut document) = OpenApiRouter::with_openapi(openapi::head())
             .routes(routes!(keys::read, keys::write, keys::delete))
             .routes(routes!(list::list, keys::write_named, keys::delete_named))
+            .routes(routes!(operations::add))
+            .routes(routes!(operations::expire))
+            .routes(routes!(operations::keep))
+            .routes(routes!(operations::ttl))
+            .routes(routes!(operations::publish))
             .routes(routes!(history::history))
             .routes(routes!(history::history_of_named))
             .routes(routes!(watch::watch))

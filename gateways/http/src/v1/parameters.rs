@@ -6,12 +6,13 @@ use axum::http::Uri;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
+use quorate_client::router::command::Lifetime;
 use quorate_client::router::{Level, ReadOptions};
 use quorate_client::{Key, LeaseId};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::input::{number, path_rest};
+use crate::input::{Time, number, path_rest};
 use crate::problem::{Code, Problem};
 
 /// Returns the key of a request, from its path or from its parameter `key`.
@@ -26,6 +27,20 @@ pub(super) fn key_of(uri: &Uri, parameter: Option<Bytes>) -> Result<Key, Problem
             Code::Invalid,
             "the key is missing; add /KEY to the path, or use ?key=KEY",
         )),
+    }
+}
+
+/// Returns the lifetime of a key that is written with these parameters.
+pub(super) fn lifetime_of(
+    ttl: Option<Time>,
+    lease: Option<&LeaseName>,
+) -> Result<Lifetime, Problem> {
+    match (ttl, lease) {
+        (ttl, None) => Ok(Lifetime::of_ttl(ttl.map(Time::ttl).transpose()?)),
+        (None, Some(lease)) => Ok(Lifetime::Lease(lease.id)),
+        (Some(_), Some(_)) => {
+            Err(Problem::new(Code::Invalid, "specify only one of `ttl` and `lease`"))
+        }
     }
 }
 

@@ -5,19 +5,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_client::router::ReadOptions;
 use quorate_client::router::command::{
-    self, Compare, Delete, Get, OPERATIONS_MAX, OperationResult, Publish, Put, Range, Relation,
-    Target, Txn, TxnResult,
+    self, Add, Compare, Delete, Get, Lifetime, OPERATIONS_MAX, OperationResult, Publish, Put,
+    Range, Relation, Target, Txn, TxnResult,
 };
-use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_client::{Key, Revision, Value};
 use quorate_gateway::answer_bytes;
 use quorate_protocol::list;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::json::{Item, respond};
-use super::parameters::LeaseName;
+use super::parameters::{LeaseName, lifetime_of};
 use crate::caller::HttpCaller;
-use crate::input::{JsonBody, NoParameters, Query};
+use crate::input::{JsonBody, NoParameters, Query, Time};
 use crate::problem::{Code, Problem};
 
 /// A transaction. If all conditions hold, `then` runs; otherwise `else` runs. A transaction may
@@ -52,6 +52,10 @@ struct Condition {
     created: Option<RevisionNumber>,
     value: Option<String>,
     value_base64: Option<String>,
+    /// The value must be an integer that is greater than this one. A missing key counts as 0.
+    above: Option<i64>,
+    /// The value must be an integer that is less than this one. A missing key counts as 0.
+    below: Option<i64>,
 }
 
 /// A revision. Languages with only one type of number may write it as `5.0`.
@@ -81,6 +85,13 @@ struct Operation {
     delete: Option<Keys>,
     /// Publishes an event to watchers, without changing a key.
     publish: Option<Write>,
+    /// The same as `read`.
+    list: Option<Keys>,
+    add: Option<Addition>,
+    /// Gives an existing key a new TTL. The transaction fails if the key does not exist.
+    expire: Option<Expire>,
+    /// Removes the TTL of an existing key. The transaction fails if the key does not exist.
+    keep: Option<Keep>,
 }
 
 /// One key, or all keys with a prefix.
@@ -100,6 +111,35 @@ struct Write {
     value: Option<String>,
     value_base64: Option<String>,
     lease: Option<LeaseName>,
+    /// Deletes the key after this time to live.
+    ttl: Option<Time>,
+}
+
+/// Adds to a counter. A missing key counts as 0.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Addition {
+    key: Option<String>,
+    key_base64: Option<String>,
+    /// The default is 1.
+    amount: Option<i64>,
+    /// The time to live if this operation creates the key.
+    ttl: Option<Time>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Expire {
+    key: Option<String>,
+    key_base64: Option<String>,
+    ttl: Time,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Keep {
+    key: Option<String>,
+    key_base64: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -119,6 +159,8 @@ enum OperationJson {
     Written(bool),
     Deleted(u64),
     Published(bool),
+    /// The new value of a counter.
+    Value(i64),
 }
 
 /// Run a transaction
@@ -156,6 +198,7 @@ fn describe(result: &TxnResult) -> TransactionResult {
         }
         OperationResult::Put { .. } => Some(OperationJson::Written(true)),
         OperationResult::Delete { count, .. } => Some(OperationJson::Deleted(*count)),
+        OperationResult::Add(value) => Some(OperationJson::Value(*value)),
         OperationResult::Publish => Some(OperationJson::Published(true)),
         OperationResult::Txn { .. } | OperationResult::Cursor(_) => None,
     });
@@ -176,12 +219,14 @@ impl Condition {
             self.revision.map(|it| equal(Target::Modified(it.0))),
             self.created.map(|it| equal(Target::Created(it.0))),
             optional("value", self.value, self.value_base64)?.map(|it| equal(Target::Value(it))),
+            self.above.map(|it| (Relation::Greater, Target::Number(it))),
+            self.below.map(|it| (Relation::Less, Target::Number(it))),
         ];
         let mut tests = tests.into_iter().flatten();
         let (Some((relation, target)), None) = (tests.next(), tests.next()) else {
             return Err(invalid(
-                "a condition needs exactly one of the fields `exists`, `revision`, `created` and \
-                 `value`",
+                "a condition needs exactly one of the fields `exists`, `revision`, `created`, \
+                 `value`, `above` and `below`",
             ));
         };
         Ok(Compare { range: Range::Key(key), relation, target })
@@ -190,28 +235,42 @@ impl Condition {
 
 impl Operation {
     fn convert(self) -> Result<command::Operation, Problem> {
-        Ok(match (self.read, self.write, self.delete, self.publish) {
-            (Some(keys), None, None, None) => command::Operation::Get(Get::of(keys.range()?)),
-            (None, None, Some(keys), None) => command::Operation::Delete(Delete::of(keys.range()?)),
-            (None, Some(write), None, None) => {
-                let lease = write.lease.as_ref().map_or(LeaseId::NONE, |lease| lease.id);
-                let (key, value) = write.key_and_value()?;
-                command::Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) })
-            }
-            (None, None, None, Some(Write { lease: Some(_), .. })) => {
-                return Err(invalid("an event cannot have a lease"));
-            }
-            (None, None, None, Some(event)) => {
-                let (key, value) = event.key_and_value()?;
-                command::Operation::Publish(Publish::of(key, value))
-            }
-            _ => {
-                return Err(invalid(
-                    "an operation must be an object with exactly one of the fields `read`, \
-                     `write`, `delete` and `publish`",
-                ));
-            }
-        })
+        let Self { read, write, delete, publish, list, add, expire, keep } = self;
+        let get = |keys: Keys| Ok(command::Operation::Get(Get::of(keys.range()?)));
+        let touch = |key, base64, lifetime| {
+            Ok(command::Operation::Put(Put {
+                lifetime,
+                ..Put::touch(required("key", key, base64)?)
+            }))
+        };
+        let given = [
+            read.map(get),
+            list.map(get),
+            write.map(Write::into_put),
+            delete.map(|keys| Ok(command::Operation::Delete(Delete::of(keys.range()?)))),
+            publish.map(Write::into_event),
+            add.map(Addition::convert),
+            expire.map(|it| touch(it.key, it.key_base64, Lifetime::Ttl(it.ttl.ttl()?.into()))),
+            keep.map(|it| touch(it.key, it.key_base64, Lifetime::PERMANENT)),
+        ];
+        let mut given = given.into_iter().flatten();
+        let (Some(operation), None) = (given.next(), given.next()) else {
+            return Err(invalid(
+                "an operation must be an object with exactly one of the fields `read`, `list`, \
+                 `write`, `delete`, `add`, `expire`, `keep` and `publish`",
+            ));
+        };
+        operation
+    }
+}
+
+impl Addition {
+    fn convert(self) -> Result<command::Operation, Problem> {
+        Ok(command::Operation::Add(Add {
+            key: required("key", self.key, self.key_base64)?,
+            amount: self.amount.unwrap_or(1),
+            ttl: self.ttl.map(Time::ttl).transpose()?.map(Into::into),
+        }))
     }
 }
 
@@ -231,6 +290,20 @@ impl Keys {
 }
 
 impl Write {
+    fn into_put(self) -> Result<command::Operation, Problem> {
+        let lifetime = lifetime_of(self.ttl, self.lease.as_ref())?;
+        let (key, value) = self.key_and_value()?;
+        Ok(command::Operation::Put(Put { lifetime, ..Put::of(key, value) }))
+    }
+
+    fn into_event(self) -> Result<command::Operation, Problem> {
+        if self.lease.is_some() || self.ttl.is_some() {
+            return Err(invalid("an event cannot have a lease or a TTL"));
+        }
+        let (key, value) = self.key_and_value()?;
+        Ok(command::Operation::Publish(Publish::of(key, value)))
+    }
+
     fn key_and_value(self) -> Result<(Key, Value), Problem> {
         Ok((
             required("key", self.key, self.key_base64)?,

@@ -103,7 +103,10 @@ impl State {
         }
         for footprint in txn.footprints() {
             let range = &*footprint.range;
-            if footprint.lease != LeaseId::NONE || footprint.cursor.is_some() {
+            if footprint.lease != LeaseId::NONE
+                || footprint.ttl.is_some()
+                || footprint.cursor.is_some()
+            {
                 return Err(Failure::NeedsClock);
             }
             if footprint.grows && range.first().is_empty() {

@@ -225,7 +225,7 @@ pub(crate) fn put(key: Key, record: &impl Serialize) -> Operation {
 }
 
 pub(crate) fn put_leased(key: Key, record: &impl Serialize, lease: LeaseId) -> Operation {
-    Operation::Put(Put { lease: Some(lease), ..Put::of(key, encode(record)) })
+    Operation::Put(Put::of(key, encode(record)).with_lease(lease))
 }
 
 /// Adds the [observer mark](Headers::observer_mark) to the write of a record. Use this in a transaction that publishes
@@ -445,6 +445,7 @@ mod tests {
                 modified: Revision(1),
                 changes: 1,
                 lease: LeaseId::default(),
+                ttl: None,
                 time: Timestamp::default(),
             };
             Mirror::load(String::new(), &[item], Revision(1)).head().copied()

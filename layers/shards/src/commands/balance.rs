@@ -286,6 +286,7 @@ mod tests {
                 modified: Default::default(),
                 changes: 1,
                 lease,
+                ttl: None,
                 time: Default::default(),
             })
         });

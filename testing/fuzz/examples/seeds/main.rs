@@ -140,7 +140,7 @@ fn entries(first: u64) -> Vec<Entry> {
         Command::Barrier(Box::new(barrier)),
         Command::Txn(Txn::put("k", "value")),
         Command::Grant { lease, ttl: Millis(10_000), key: None },
-        Command::Txn(Txn::of([Operation::Put(Put { lease: Some(lease), ..leased })])),
+        Command::Txn(Txn::of([Operation::Put(leased.with_lease(lease))])),
         Command::Compact { revision: Revision(u64::MAX) },
         Command::Txn(txn()),
         Command::Revoke { lease, granted_at: None, key: None },

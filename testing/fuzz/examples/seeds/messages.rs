@@ -420,6 +420,7 @@ fn kv_answers(seeds: &Seeds) {
         headers: vec![1, 2].into(),
         created: Revision(2),
         modified: Revision(3),
+        ttl: None,
         time: Timestamp(1_000),
         changes: 2,
         lease: LeaseId(5),

@@ -5,6 +5,7 @@
 //! * [`copies`]: every acknowledged change is on the disks of at least half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
 //! * [`leases`]: no lease expires early, and a lock has at most one holder.
+//! * [`ttls`]: a key's TTL ends neither early nor late.
 //! * [`permissions`]: no user writes or sees anything after losing the permission to do so.
 //! * [`promises`]: a node's promised epoch never decreases, even across restarts.
 //! * [`floors`]: the server's floors never decrease, and never exceed what the node had on disk.
@@ -18,6 +19,7 @@ pub(crate) mod durable;
 pub(crate) mod epochs;
 pub(crate) mod floors;
 pub(crate) mod leases;
+pub(crate) mod ttls;
 pub(crate) mod observers;
 pub(crate) mod order;
 pub(crate) mod promises;
@@ -82,6 +84,7 @@ pub(crate) struct Checks {
     pub(crate) copies: copies::Copies,
     pub(crate) order: order::Order,
     pub(crate) leases: leases::Leases,
+    pub(crate) ttls: ttls::Ttls,
     pub(crate) permissions: permissions::Permissions,
     pub(crate) promises: promises::Promises,
     pub(crate) floors: floors::Floors,
@@ -99,13 +102,14 @@ pub(crate) struct Checks {
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 13] = [
+        let found: [(&'static str, &FirstViolation); 14] = [
             ("observers", &self.observers.wrong),
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
             ("copies", &self.copies.wrong),
             ("order", &self.order.wrong),
             ("leases", &self.leases.wrong),
+            ("ttls", &self.ttls.wrong),
             ("permissions", &self.permissions.wrong),
             ("promises", &self.promises.wrong),
             ("floors", &self.floors.wrong),
@@ -144,6 +148,7 @@ impl Checks {
         }
         self.order.end(&histories, empty);
         *figures.events.entry("refused by a quota").or_default() += self.order.over_quota;
+        *figures.events.entry("TTL expired").or_default() += self.ttls.expired;
         figures.add(&self.observers.seen);
         *figures.events.entry("action of the specification").or_default() += self.spec.actions();
         self.permissions.end(self.applied.results(), figures);
@@ -221,6 +226,9 @@ impl Probe for NodeProbe<'_> {
             // Answers, reads and watches all come from applied entries.
             self.checks.copies.shown(entry.id, &self.checks.durable);
             self.checks.spec.applies(entry.id);
+            if self.checks.leases.is_enabled {
+                self.checks.ttls.applies(store, entry, self.checks.now);
+            }
         }
         if let Command::Revoke { lease, granted_at: Some(_), key: None } = entry.command
             && is_first

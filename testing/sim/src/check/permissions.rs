@@ -182,6 +182,7 @@ fn needs_of(txn: &Txn) -> Vec<Need> {
             Operation::Put(put) => (Range::Key(put.key.clone()), put.previous, true),
             Operation::Delete(delete) => (delete.range.clone(), delete.previous, true),
             Operation::Publish(event) => (Range::Key(event.key.clone()), false, true),
+            Operation::Add(add) => (Range::Key(add.key.clone()), true, true),
             // Only runs without users have these.
             Operation::Txn(_) | Operation::SetCursor(_) | Operation::RemoveCursor(_) => continue,
         };

@@ -117,6 +117,12 @@ pub(crate) struct Started {
 }
 
 impl Host {
+    pub(crate) fn set_wall_clock(&mut self, now: Moment, time: Timestamp) {
+        if let Some(process) = &mut self.process {
+            process.driver.set_clock(self.clock.now(now), time);
+        }
+    }
+
     pub(crate) fn new(name: u32, plan: &Plan, rng: &mut SeededRng) -> Self {
         Self {
             name,

@@ -22,6 +22,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::saver::{self, Saver, Stepped};
+use crate::check::ttls::HeldTtls;
 use crate::check::{Checks, NodeProbe};
 use crate::message::{CallId, Purpose, Request, Response};
 use crate::plan::Habits;
@@ -87,6 +88,7 @@ pub(crate) struct Process {
     log_busy: usize,
     log_base: EntryId,
     saver: Saver,
+    ttls: HeldTtls,
     /// The calls that an observer has forwarded, and that have no answer yet.
     forwarded: BTreeSet<NodeCall>,
     habits: Habits,
@@ -114,6 +116,7 @@ impl Process {
             log_busy: 0,
             log_base,
             saver: Saver::default(),
+            ttls: HeldTtls::default(),
             forwarded: BTreeSet::new(),
             habits,
             ticked_at: now,
@@ -140,6 +143,7 @@ impl Process {
         if !self.failed {
             let mut probe = NodeProbe::new(checks, self.driver.node());
             self.driver.take(now, input, &mut probe);
+            self.ttls.update(&self.driver, now);
         }
     }
 
@@ -148,10 +152,14 @@ impl Process {
         let wakes_at = self.ticked_at + self.driver.rest();
         let is_quiet = self.ticked_at >= self.active_at + QUIET_MIN;
         if is_quiet && now < wakes_at && self.driver.may_rest(wakes_at) {
-            return self.out.push(Out::Count("tick left out"));
+            self.out.push(Out::Count("tick left out"));
+        } else {
+            self.ticked_at = now;
+            self.take(now, Input::Tick, checks);
         }
-        self.ticked_at = now;
-        self.take(now, Input::Tick, checks);
+        if !self.failed {
+            self.ttls.check(&self.driver, now, &mut checks.ttls);
+        }
     }
 
     pub(crate) fn request(

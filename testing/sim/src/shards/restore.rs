@@ -53,7 +53,7 @@ impl Backup {
 async fn write(mut client: Client, items: &[&Item], keeps_existing: bool) -> Result<(), Error> {
     let put = |item: &&Item| {
         let put = Put::of(item.key.clone(), item.value.clone());
-        Operation::Put(Put { lease: Some(LeaseId::NONE), previous: true, ..put })
+        Operation::Put(Put { previous: true, ..put }.with_lease(LeaseId::NONE))
     };
     if !keeps_existing {
         return client.change(Txn::of(items.iter().map(put).collect::<Vec<_>>()), Vec::new()).await;

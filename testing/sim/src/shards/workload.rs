@@ -121,7 +121,7 @@ impl Client {
     /// Builds a put with a value that is unique in the run.
     pub(super) fn put(&self, key: Key, lease: LeaseId) -> Operation {
         let value = format!("v{}", self.caller.world.number()).into();
-        Operation::Put(Put { lease: Some(lease), previous: true, ..Put::of(key, value) })
+        Operation::Put(Put { previous: true, ..Put::of(key, value) }.with_lease(lease))
     }
 
     /// Returns random writes that do not overlap.

@@ -5,11 +5,12 @@
 //! have recovered from the previous loss.
 
 use quorate_node::driver::Driver;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::{Due, World};
 use crate::fault::{Fault, PAUSE_MAX};
 use crate::host::Host;
+use crate::host::time_of_day;
 use crate::message::Endpoint;
 use crate::rng::RngExt;
 
@@ -154,6 +155,13 @@ impl World {
             Fault::ClockJump => {
                 let ms = self.rng.one_of(&[5, 300, 4_000]);
                 self.host(host).clock.jump(ms);
+                true
+            }
+            Fault::WallClockJump => {
+                let hours = self.rng.one_of(&[-24, -1, 1, 24]);
+                let time = time_of_day(self.checks.now).0.saturating_add_signed(hours * 3_600_000);
+                let now = self.checks.now;
+                self.host(host).set_wall_clock(now, Timestamp(time));
                 true
             }
             Fault::CutOneWay | Fault::CutTwoWay => {

@@ -310,8 +310,9 @@ impl World {
         };
         world.advance_to(now);
         world.checks.leases.is_enabled = world.plan.has_steady_clocks();
-        world.checks.applied.checks_revisions =
-            world.plan.has_steady_clocks() && world.plan.knows_time_of_day;
+        world.checks.applied.checks_revisions = world.plan.has_steady_clocks()
+            && world.plan.knows_time_of_day
+            && !world.plan.faults.contains(&Fault::WallClockJump);
         world.checks.observers.checks_ages = world.plan.has_steady_clocks();
         world.checks.copies.is_enabled = !world.plan.settings.one_copy;
         world.checks.copies.machines.extend(1..=world.plan.founders);

@@ -116,7 +116,7 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
             .command(Command::Grant { lease, ttl: Millis(60_000), key: None }, options.clone())
             .await
             .unwrap();
-        let attach = Put { lease: Some(lease), ..Put::of("app/k".into(), "v".into()) };
+        let attach = Put::of("app/k".into(), "v".into()).with_lease(lease);
         let attach = Txn::of([Operation::Put(attach)]);
         bob.router().txn(attach.clone()).await.unwrap();
 
@@ -222,7 +222,7 @@ fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
         };
         for id in 1..=8 {
             let put = Put::of(format!("app/lock/{id}").into(), large_value());
-            let put = Put { lease: Some(lease(id).await), ..put };
+            let put = put.with_lease(lease(id).await);
             client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
         }
         let alice = web::token(&machine.etcd, "alice", PASSWORD);

@@ -101,7 +101,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 51;
+const KINDS: usize = 53;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -123,6 +123,8 @@ fn kinds(command: &Command) -> Vec<usize> {
     };
     let of_operation = |operation: &Operation| match operation {
         Operation::Get(_) => 1,
+        Operation::Put(put) if put.lifetime.ttl().is_some() => 51,
+        Operation::Add(_) => 52,
         Operation::Put(_) => 20,
         Operation::Delete(_) | Operation::Txn(_) => 21,
         Operation::Publish(_) => 22,

@@ -261,6 +261,11 @@ impl Facts {
                         put.value.as_ref().map(|it| ("to", it.as_bytes())),
                     );
                 }
+                (Operation::Add(add), OperationResult::Add(sum)) => {
+                    let sum = sum.to_string();
+                    let value = Some(("to", sum.as_bytes()));
+                    self.key(("written", "was set"), self.revision, add.key.as_bytes(), value);
+                }
                 (Operation::Publish(event), _) => {
                     self.key(
                         ("published", "had an event"),
@@ -330,7 +335,7 @@ impl Facts {
 /// Returns whether an operation made a change, and therefore created a revision.
 fn changes(result: &OperationResult) -> bool {
     match result {
-        OperationResult::Put { .. } | OperationResult::Publish => true,
+        OperationResult::Put { .. } | OperationResult::Add(_) | OperationResult::Publish => true,
         OperationResult::Delete { count, .. } => *count > 0,
         OperationResult::Txn { results, .. } => results.iter().any(changes),
         OperationResult::Get(_) | OperationResult::Cursor(_) => false,
@@ -350,6 +355,7 @@ fn condition(Compare { range, relation, target }: &Compare) -> String {
         Target::Created(at) => format!("the revision that created {keys} {sign} {at}"),
         Target::Modified(at) => format!("the revision of {keys} {sign} {at}"),
         Target::Changes(count) => format!("the number of changes of {keys} {sign} {count}"),
+        Target::Number(number) => format!("the number in {keys} {sign} {number}"),
         Target::Lease(lease) => format!("the lease of {keys} {sign} {lease}"),
         Target::Value(value) => format!("{keys} {sign} {}", shortened(value.as_bytes())),
         Target::Unchanged(after) => format!("{keys} is unchanged since revision {after}"),

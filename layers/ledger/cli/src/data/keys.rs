@@ -1,18 +1,13 @@
 //! The commands that finish with a single transaction, and can therefore produce a receipt.
 
-use std::time::Instant;
-
 use quorate_admin::json::item_json;
-use quorate_cli_common::data::statements::{
-    CONTENDED, Leases, Numbers, Statements, add_output, not_added_output, not_applied_output,
-    txn_output,
-};
+use quorate_cli_common::data::statements::{Statements, add_output, txn_output};
 use quorate_cli_common::data::value::take_value;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::CommandOutput;
 use quorate_client::Revision;
 use quorate_client::router::command::{
-    Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResult,
+    Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn, TxnResult,
 };
 use serde::Serialize;
 
@@ -155,11 +150,8 @@ pub(super) async fn txn(
             "a ledger does not support expiring keys, because it trusts no machine's clock",
         ));
     }
-    let (result, _) = commit(session, statements).await?;
-    Ok(match inner(&result) {
-        Some(outcome) => txn_output(statements, outcome, result.revision),
-        None => not_applied_output(CONTENDED, false),
-    })
+    let result = commit(session, statements).await?;
+    Ok(txn_output(statements, (result.succeeded, &result.results), result.revision))
 }
 
 pub(super) async fn add(
@@ -167,38 +159,15 @@ pub(super) async fn add(
     key: &str,
     more: i64,
 ) -> Result<CommandOutput, Failure> {
-    let (result, numbers) = commit(session, &Statements::add(key.into(), more, None)).await?;
-    match inner(&result) {
-        Some(_) => add_output(key, more, &numbers, result.revision),
-        None => Ok(not_added_output(key, CONTENDED, false)),
-    }
+    let result = commit(session, &Statements::add(key.into(), more, None)).await?;
+    add_output(key, &result.results, result.revision)
 }
 
-/// Commits the statements. Retries if a numeric value that the statements depend on changes between the read and the
-/// commit. Returns the result and the numeric values that were read.
 async fn commit(
     session: &mut CommandSession,
     statements: &Statements,
-) -> Result<(TxnResult, Numbers), Failure> {
-    let deadline = Instant::now() + session.options.timeout;
-    loop {
-        let numbers = statements.read_numbers(|gets| session.query(gets)).await?;
-        let committed = session.attempt(statements.txn(&numbers, &Leases::new())?).await?;
-        match inner(&committed.result) {
-            None if Instant::now() < deadline => continue,
-            None => {}
-            Some((held, _)) => statements.check_taken(held, &numbers)?,
-        }
-        session.save(&committed.receipt)?;
-        return Ok((committed.result, numbers));
-    }
-}
-
-/// Returns whether the statements' conditions held, and the results of the statements. Returns `None` if a numeric
-/// value that the statements depend on changed before the commit.
-fn inner(result: &TxnResult) -> Option<(bool, &[OperationResult])> {
-    match &result.results[..] {
-        [OperationResult::Txn { succeeded, results }] => Some((*succeeded, results)),
-        _ => None,
-    }
+) -> Result<TxnResult, Failure> {
+    let committed = session.attempt(statements.txn()).await?;
+    session.save(&committed.receipt)?;
+    Ok(committed.result)
 }

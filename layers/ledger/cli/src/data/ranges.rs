@@ -9,9 +9,10 @@ use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{Terminal, print_data, print_message, progress};
-use quorate_client::LeaseId;
 use quorate_client::Revision;
-use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
+use quorate_client::router::command::{
+    CommandError, Get, Lifetime, Operation, Range, Txn, TxnResult,
+};
 use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
 use quorate_protocol::units::counted;
@@ -148,7 +149,7 @@ pub(super) async fn import(
     let mut checked = RestoreSource::new(&opened, name)?;
     let mut all = 0;
     while let Some(put) = checked.next_key(name)? {
-        if put.lease != Some(LeaseId::NONE) {
+        if put.lifetime != Lifetime::PERMANENT {
             return Err(Failure::refused(
                 "this backup contains expiring keys, which a ledger does not support; use \
                  `quorate export` instead",

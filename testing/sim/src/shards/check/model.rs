@@ -109,7 +109,7 @@ impl Model {
         match operation {
             Operation::Put(put) => {
                 let value = put.value.clone().expect("each put has a value");
-                self.keys.insert(put.key.clone(), (value, put.lease.unwrap_or_default()));
+                self.keys.insert(put.key.clone(), (value, put.lifetime.lease()));
                 vec![put.key.clone()]
             }
             Operation::Delete(delete) => self.delete(|key, _| delete.range.contains(key)),

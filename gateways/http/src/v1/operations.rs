@@ -1,0 +1,161 @@
+//! The operations on one key other than read, write and delete: counters, TTLs and events.
+
+use axum::http::Uri;
+use axum::response::Response;
+use quorate_client::router::command::{Add, Lifetime, Operation, OperationResult, Put, Txn};
+use quorate_client::{Client, TimeToLive};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::json::{Applied, RawValue, respond};
+use super::keys::no_such_key;
+use super::parameters::key_of;
+use crate::caller::HttpCaller;
+use crate::input::{NoParameters, Query, Time, Upload};
+use crate::problem::{Code, Problem};
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct AddParameters {
+    /// The integer to add. A negative one subtracts. The default is 1.
+    #[param(pattern = "^-?[0-9]{1,18}$")]
+    amount: Option<String>,
+    /// The time to live if this request creates the key. An existing key keeps its TTL.
+    ttl: Option<Time>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Counter {
+    /// The new value of the counter.
+    value: i64,
+    revision: u64,
+}
+
+/// Add to a counter
+///
+/// A counter is a key whose value is a decimal integer. A missing key counts as 0.
+#[utoipa::path(post, path = "/v1/add/{*key}", tag = "Keys",
+    params(("key" = String, Path), AddParameters),
+    responses(
+        (status = 200, description = "The counter was changed.", body = Counter),
+        (status = 422, description = "The value is not an integer, or the sum would overflow."),
+    ),
+)]
+pub(super) async fn add(
+    caller: HttpCaller,
+    uri: Uri,
+    Query(AddParameters { amount, ttl }): Query<AddParameters>,
+    Upload(body): Upload,
+) -> Result<Response, Problem> {
+    let amount = amount.map_or(Ok(1), |text| text.parse()).ok().filter(|_| body.is_empty());
+    let amount = amount.ok_or_else(|| {
+        Problem::malformed("give the amount as an integer, as in ?amount=5, and send no body")
+    })?;
+    let ttl = ttl.map(Time::ttl).transpose()?.map(Into::into);
+    let add = Operation::Add(Add { key: key_of(&uri, None)?, amount, ttl });
+    let result = caller.client.txn(Txn::of([add])).await?.result;
+    let [OperationResult::Add(value)] = result.results[..] else {
+        return Err(Problem::new(Code::OutcomeUnknown, "the response has no sum; read the key"));
+    };
+    Ok(respond(&Counter { value, revision: result.revision.0 }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ExpireParameters {
+    /// The new time to live.
+    ttl: Time,
+}
+
+/// Set the TTL of a key
+#[utoipa::path(post, path = "/v1/expire/{*key}", tag = "Keys",
+    params(("key" = String, Path), ExpireParameters),
+    responses(
+        (status = 200, description = "The key has the new TTL, and its old value.", body = Applied),
+        (status = 404, description = "The key does not exist."),
+    ),
+)]
+pub(super) async fn expire(
+    caller: HttpCaller,
+    uri: Uri,
+    Query(ExpireParameters { ttl }): Query<ExpireParameters>,
+) -> Result<Response, Problem> {
+    set_lifetime(&caller, &uri, Lifetime::Ttl(ttl.ttl()?.into())).await
+}
+
+/// Remove the TTL of a key
+#[utoipa::path(post, path = "/v1/keep/{*key}", tag = "Keys",
+    params(("key" = String, Path)),
+    responses(
+        (status = 200, description = "The key no longer expires.", body = Applied),
+        (status = 404, description = "The key does not exist."),
+    ),
+)]
+pub(super) async fn keep(
+    caller: HttpCaller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    set_lifetime(&caller, &uri, Lifetime::PERMANENT).await
+}
+
+async fn set_lifetime(
+    caller: &HttpCaller,
+    uri: &Uri,
+    lifetime: Lifetime,
+) -> Result<Response, Problem> {
+    let put = Put { lifetime, ..Put::touch(key_of(uri, None)?) };
+    apply(caller, Txn::of([Operation::Put(put)])).await
+}
+
+#[derive(Serialize, ToSchema)]
+struct Remaining {
+    /// The key lives for at least this many milliseconds after the request was sent. `null` if it
+    /// does not expire.
+    remaining_ms: Option<u64>,
+}
+
+/// Read the remaining TTL of a key
+#[utoipa::path(get, path = "/v1/ttl/{*key}", tag = "Keys",
+    params(("key" = String, Path)),
+    responses(
+        (status = 200, description = "The key exists.", body = Remaining),
+        (status = 404, description = "The key does not exist."),
+    ),
+)]
+pub(super) async fn ttl(
+    caller: HttpCaller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let key = key_of(&uri, None)?;
+    let remaining_ms = match Client::from(caller.client.clone()).ttl(&key).await? {
+        TimeToLive::NoKey => return Err(no_such_key(&key)),
+        TimeToLive::Permanent => None,
+        TimeToLive::Remaining(left) => Some(left.as_millis() as u64),
+    };
+    Ok(respond(&Remaining { remaining_ms }))
+}
+
+/// Publish an event
+///
+/// No key is changed. Watches on the key receive the body if they ask for events.
+#[utoipa::path(post, path = "/v1/publish/{*key}", tag = "Keys",
+    params(("key" = String, Path)),
+    request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
+    responses((status = 200, description = "The event was published.", body = Applied)),
+)]
+pub(super) async fn publish(
+    caller: HttpCaller,
+    uri: Uri,
+    _: Query<NoParameters>,
+    Upload(value): Upload,
+) -> Result<Response, Problem> {
+    apply(&caller, Txn::publish(key_of(&uri, None)?, value)).await
+}
+
+async fn apply(caller: &HttpCaller, txn: Txn) -> Result<Response, Problem> {
+    Ok(respond(&Applied { revision: caller.client.txn(txn).await?.result.revision.0 }))
+}
