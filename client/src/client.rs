@@ -17,10 +17,10 @@ use crate::cursor::CursorReader;
 use crate::data::{Change, Keys, Record, TimeToLive, to_json};
 use crate::error::{ConnectError, Error};
 use crate::lease::Lease;
-use crate::lock::{Election, Lock};
+use crate::lock::{Leader, Lock};
 use crate::options::{Consistency, WatchOptions, WriteOptions};
 use crate::requester::Requester;
-use crate::router::{Changes, Leases, Listing, ReadOptions, Router};
+use crate::router::{Changes, Leases, Listing, LockQueue, ReadOptions, Router};
 use crate::streams::{List, Watch};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, time_left};
 use crate::token::Token;
@@ -299,11 +299,14 @@ impl Client {
     /// Acquires a lock, waiting until it is free. If this process dies or loses contact with the cluster, the lock is
     /// released `ttl` later.
     ///
+    /// The name means the same lock on the command line and over HTTP. Its keys start with `locks/NAME/`, so the user
+    /// needs permission for that prefix, and `etcdctl` calls the lock `locks/NAME`.
+    ///
     /// # Errors
     /// Also fails with [`Error::Unavailable`] if the waiter's lease expires or is revoked, or its key is deleted,
     /// during the wait.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Lock, Error> {
-        self.election(name).campaign(Value::default(), ttl).await
+        self.elect(name, Value::default(), ttl).await
     }
 
     /// Like [`lock`](Self::lock), but returns `None` if another client still holds the lock after `wait`. With a `wait`
@@ -314,13 +317,40 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Lock>, Error> {
-        self.election(name).campaign_until(Value::default(), ttl, Some(wait), pending()).await
+        self.elect_until(name, Value::default(), ttl, Some(wait), pending()).await
     }
 
-    /// Returns the leader election with this name. An election is a lock whose holder publishes a value.
-    #[must_use]
-    pub fn election(&self, name: &str) -> Election {
-        Election::new(self.requester.clone(), name)
+    /// Waits until this candidate is the leader of an election. An election is a [lock](Self::lock) whose holder has a
+    /// value, which other clients get from [`leader`](Self::leader).
+    pub async fn elect(
+        &self,
+        name: &str,
+        value: impl Into<Value>,
+        ttl: Duration,
+    ) -> Result<Lock, Error> {
+        let taken = self.elect_until(name, value, ttl, None, pending()).await?;
+        Ok(taken.expect("this candidate never gives up"))
+    }
+
+    /// Like [`elect`](Self::elect), but leaves the queue and returns `None` if another candidate still leads after
+    /// `wait`, or as soon as `give_up` completes. If the future is dropped instead, other candidates must wait for its
+    /// lease to expire.
+    pub async fn elect_until(
+        &self,
+        name: &str,
+        value: impl Into<Value>,
+        ttl: Duration,
+        wait: Option<Duration>,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Option<Lock>, Error> {
+        Lock::acquire(&self.requester, (name, value.into()), ttl, wait, give_up).await
+    }
+
+    /// Returns the leader of an election, or the holder of a lock. Returns `None` if there is none.
+    pub async fn leader(&self, name: &str) -> Result<Option<Leader>, Error> {
+        let queue = LockQueue::named(self.router(), name);
+        let (queue, _) = queue.read_with(false, self.requester.read_options()).await?;
+        Ok(queue.into_iter().next().map(|it| Leader { value: it.value, token: it.created }))
     }
 
     /// Acquires a cursor: a watch whose position is stored in the cluster, so that it can resume where it stopped, on

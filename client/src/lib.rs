@@ -39,7 +39,7 @@ pub use cursor::{CursorReader, Delivery};
 pub use data::{Change, ChangeKind, Keys, Record, TimeToLive};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, ErrorKind};
 pub use lease::Lease;
-pub use lock::{Election, Leader, Lock, Loss};
+pub use lock::{Leader, Lock, Loss};
 pub use options::{Consistency, WatchOptions, WriteOptions};
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Headers, Key, Value};

@@ -474,12 +474,10 @@ pub(crate) enum CursorCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Lock {
-    /// The name of the lock. The lock uses the key locks/NAME, so it is not the same lock as `etcdctl lock NAME`
-    #[arg(required_unless_present_any = ["list", "key"])]
+    /// The name of the lock. It is the same lock over HTTP and in Rust, and `locks/NAME` for etcdctl. Its keys start
+    /// with locks/NAME/
+    #[arg(required_unless_present = "list")]
     pub(crate) name: Option<String>,
-    /// The full key of the lock, instead of a name. `--key deploy` is the same lock as `etcdctl lock deploy`
-    #[arg(long, conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
-    pub(crate) key: Option<String>,
     /// The command to run, with its arguments. If this process is killed, the command is killed too, and so is its
     /// process group, except at a terminal. QUORATE_TOKEN holds a fencing token that increases with each new holder.
     /// QUORATE_HOLDING is also set, so that changes made with `quorate` are refused once the lock is lost
@@ -510,7 +508,7 @@ pub(crate) struct LeaseTime {
 
 #[derive(Debug, Args)]
 pub(crate) struct Elect {
-    /// The name of the election
+    /// The name of the election. An election is the lock with the same name, whose holder has a value
     #[arg(required_unless_present = "list")]
     pub(crate) name: Option<String>,
     /// The command to run, with its arguments. If this process is killed, the command is killed too, and so is its

@@ -8,7 +8,7 @@ use quorate_client::router::command::Get;
 use quorate_client::router::{
     BreakOutcome, LOCKS_PREFIX, Listing, LockQueue, ReadOptions, Router, is_in_queue,
 };
-use quorate_client::{Client, Election, Loss};
+use quorate_client::{Client, Loss};
 use rustix::process::Signal;
 use rustix::system::uname;
 use serde::Serialize;
@@ -21,9 +21,6 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use quorate_cli_common::signals::Signals;
 
-/// The prefix of the keys of elections.
-const ELECTIONS: &str = "elections/";
-
 /// The time after which `lock` and `elect` print that they are waiting.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
 
@@ -31,18 +28,16 @@ pub(crate) async fn lock(
     client: &Router,
     args: args::Lock,
 ) -> Result<Option<CommandOutput>, Failure> {
-    let args::Lock { name, key, command, break_lock, lease, common, .. } = args;
-    let (prefix, name) = if key.is_some() { ("", key) } else { (LOCKS_PREFIX, name) };
+    let args::Lock { name, command, break_lock, lease, common, .. } = args;
     if args.list {
-        return list(client, prefix, name.as_deref(), common.request).await.map(|()| None);
+        return list(client, Kind::Lock, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
-    let key = format!("{prefix}{name}");
     let what = format!("the lock {name}");
     if break_lock {
-        return take_away(client, &key, &what, lease.wait).await.map(Some);
+        return take_away(client, &name, &what, lease.wait).await.map(Some);
     }
-    hold(client, &key, &what, &process_name(), lease, &command).await.map(|()| None)
+    hold(client, &name, &what, &process_name(), lease, &command).await.map(|()| None)
 }
 
 pub(crate) async fn elect(
@@ -51,16 +46,15 @@ pub(crate) async fn elect(
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::Elect { name, command, value, resign, lease, common, .. } = args;
     if args.list {
-        return list(client, ELECTIONS, name.as_deref(), common.request).await.map(|()| None);
+        return list(client, Kind::Election, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
-    let key = format!("{ELECTIONS}{name}");
     let what = format!("the election {name}");
     if resign {
-        return take_away(client, &key, &what, lease.wait).await.map(Some);
+        return take_away(client, &name, &what, lease.wait).await.map(Some);
     }
     let value = value.unwrap_or_else(process_name);
-    hold(client, &key, &what, &value, lease, &command).await.map(|()| None)
+    hold(client, &name, &what, &value, lease, &command).await.map(|()| None)
 }
 
 /// The JSON output for a lock that nobody holds. `()` serializes as `null`.
@@ -79,11 +73,11 @@ struct ReleasedJson {
 /// Releases a lock that another process holds, for `lock --break` and `elect --resign`.
 async fn take_away(
     client: &Router,
-    key: &str,
+    name: &str,
     what: &str,
     wait: Option<Duration>,
 ) -> Result<CommandOutput, Failure> {
-    let queue = LockQueue::new(client, key);
+    let queue = LockQueue::named(client, name);
     let mut breaking = pin!(queue.break_lock(wait));
     let broken = match tokio::time::timeout(STOP_TIMEOUT * 2, &mut breaking).await {
         Ok(broken) => broken,
@@ -117,7 +111,7 @@ fn process_name() -> String {
 /// refuses the command's changes once the lock is lost.
 async fn hold(
     client: &Router,
-    key: &str,
+    name: &str,
     what: &str,
     value: &str,
     LeaseTime { ttl, wait }: LeaseTime,
@@ -129,10 +123,10 @@ async fn hold(
         signals.next().await;
         interrupted = true;
     };
-    let election = Client::from(client.clone()).election(key);
+    let client = Client::from(client.clone());
     let taken = tokio::select! {
-        taken = election.campaign_until(value, ttl, wait, give_up) => taken?,
-        never = report_wait(&election, what, value) => match never {},
+        taken = client.elect_until(name, value, ttl, wait, give_up) => taken?,
+        never = report_wait(&client, name, what, value) => match never {},
     };
     let Some(mut lock) = taken else {
         return Err(match interrupted {
@@ -157,10 +151,13 @@ async fn hold(
             ended = running.wait() => break ended,
             loss = lock.lost_within(timeout) => {
                 let lost = Failure::unavailable(format!("{what} was lost, so the command was stopped"));
+                if let Loss::Unknown(error) = &loss {
+                    print_message(&format!("cannot check {what}: {error}"));
+                }
                 match loss {
                     // The next holder may already be running.
                     Loss::Gone => running.kill(),
-                    Loss::Asked | Loss::Expiring => running.stop(timeout).await,
+                    Loss::Asked | Loss::Expiring | Loss::Unknown(_) => running.stop(timeout).await,
                 }
                 if loss == Loss::Expiring {
                     // The cluster is not responding, so unlocking would only block.
@@ -178,9 +175,9 @@ async fn hold(
 }
 
 /// Prints the current holder once, if the wait is noticeable. `own` is this process's name in the queue.
-async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
+async fn report_wait(client: &Client, name: &str, what: &str, own: &str) -> Infallible {
     tokio::time::sleep(SILENT_WAIT).await;
-    if let Ok(Some(holder)) = election.leader().await
+    if let Ok(Some(holder)) = client.leader(name).await
         && holder.value.as_bytes() != own.as_bytes()
     {
         // A lock held by an etcd client has no holder name.
@@ -207,28 +204,36 @@ enum Queue<'a> {
     Election(&'a str),
 }
 
+/// The words that a list uses. Locks and elections share their names and their keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Lock,
+    Election,
+}
+
 /// Prints the holder of each lock, or the leader of each election, followed by its queue. With `only`, prints just the
 /// lock or election of that name.
 async fn list(
     client: &Router,
-    prefix: &str,
+    kind: Kind,
     only: Option<&str>,
     request: RequestArgs,
 ) -> Result<(), Failure> {
-    let has = if prefix == ELECTIONS { "led by" } else { "held by" };
+    let has = if kind == Kind::Election { "led by" } else { "held by" };
     let options = ReadOptions::default().timeout(request.timeout);
-    let within = only.map_or_else(|| prefix.to_owned(), |name| format!("{prefix}{name}/"));
-    let mut all = Listing::new(client, Get::of(prefix_range(&within)), options).all().await?;
+    let within = only
+        .map_or_else(|| prefix_range(LOCKS_PREFIX), |name| LockQueue::named(client, name).range());
+    let mut all = Listing::new(client, Get::of(within.clone()), options).all().await?;
     let name = |key: &[u8]| {
         let key = escaped(key);
-        let (name, lease) = key[prefix.len()..].rsplit_once('/').unwrap_or((&key, ""));
+        let (name, lease) = key[LOCKS_PREFIX.len()..].rsplit_once('/').unwrap_or((&key, ""));
         (name.to_owned(), lease.to_owned())
     };
     all.retain(|item| {
         let key = item.key.as_bytes();
         let end = key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
         // The keys of the lock `a/b` also start with the prefix of the lock `a`, so exclude them when listing only `a`.
-        let is_selected = only.is_none() || end + 1 == within.len();
+        let is_selected = only.is_none() || end + 1 == within.first().len();
         is_in_queue(item, &key[..end]) && is_selected
     });
     all.sort_by_key(|item| (name(item.key.as_bytes()).0, item.created));
@@ -243,8 +248,11 @@ async fn list(
                 format!("{name}\t{what} {holder}\ttoken {}\n", item.created)
             }
             Format::Json => {
-                let queue =
-                    if prefix == ELECTIONS { Queue::Election(&name) } else { Queue::Lock(&name) };
+                let queue = if kind == Kind::Election {
+                    Queue::Election(&name)
+                } else {
+                    Queue::Lock(&name)
+                };
                 json_line(TurnJson { queue, by: holder, holds, token: item.created.0 })
             }
         };

@@ -11,8 +11,8 @@ use quorate_protocol::command::{
     CommandError, Compare, Get, Item, KeyChange, Operation, OperationResult, Put, Range, Relation,
     ShardError, Target, Txn,
 };
-use quorate_protocol::ids::Revision;
-use quorate_protocol::record::Key;
+use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_transport::boxed;
 use tokio::sync::Mutex;
@@ -26,7 +26,7 @@ use super::options::{ChangeOptions, ReadOptions};
 use crate::error::Error;
 use crate::time::DEFAULT_TIMEOUT;
 
-/// The prefix under which the command line and the HTTP API keep their locks.
+/// The prefix of the keys of all named locks and elections.
 pub const LOCKS_PREFIX: &str = "locks/";
 
 /// The interval at which a process that waits for a lock calls the coordinator.
@@ -41,11 +41,20 @@ const FOLLOWED_KEYS_MIN: usize = 32;
 /// The timeout for fetching a queue's changes. After it, the whole queue is reread instead.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The queue of one lock or election, for programs that write its keys themselves.
+/// The queue of one lock or election.
 #[derive(Clone, Debug)]
 pub struct LockQueue<'a> {
     router: &'a Router,
     name: Key,
+}
+
+/// The place of a client in a queue.
+#[derive(Clone, Debug)]
+pub struct Place {
+    pub key: Key,
+    /// The revision that created the key. It is the fencing token once the client holds the lock.
+    pub token: Revision,
+    pub value: Value,
 }
 
 /// The result of [`LockQueue::wait_for_turn`].
@@ -70,9 +79,52 @@ pub struct BreakOutcome {
 }
 
 impl<'a> LockQueue<'a> {
+    /// Returns the queue of the lock or election with this name. This is the only place that maps a name to keys.
     #[must_use]
-    pub fn new(router: &'a Router, name: impl AsRef<[u8]>) -> Self {
-        Self { router, name: name.as_ref().into() }
+    pub fn named(router: &'a Router, name: impl AsRef<[u8]>) -> Self {
+        Self::at(router, [LOCKS_PREFIX.as_bytes(), name.as_ref()].concat())
+    }
+
+    /// Returns the queue whose keys start with `path` and a slash. The etcd port uses its clients' names like this.
+    #[must_use]
+    pub fn at(router: &'a Router, path: impl AsRef<[u8]>) -> Self {
+        Self { router, name: path.as_ref().into() }
+    }
+
+    /// Returns the key with which a lease joins the queue. etcd's clients use the same form.
+    #[must_use]
+    pub fn key_of(&self, lease: LeaseId) -> Key {
+        [self.name.as_bytes(), format!("/{:x}", lease.0).as_bytes()].concat().into()
+    }
+
+    /// Joins the queue. A lease that is in the queue already keeps its place and its value.
+    pub async fn join(
+        &self,
+        lease: LeaseId,
+        value: Value,
+        options: ChangeOptions,
+    ) -> Result<Place, Error> {
+        let key = self.key_of(lease);
+        let txn = Txn {
+            compares: vec![held_condition(key.clone(), Revision(0))],
+            then: vec![
+                Operation::Put(Put::of(key.clone(), value.clone()).with_lease(lease)),
+                // This read returns nothing. It keeps out a client that could not read the queue.
+                Operation::Get(Get { limit: Some(0), ..Get::of(self.range()) }),
+            ],
+            otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone())))],
+        };
+        let result =
+            self.router.txn_with(txn, options).await.map_err(|it| self.explain(it))?.result;
+        match result.item() {
+            None => Ok(Place { key, token: result.revision, value }),
+            Some(item) if item.lease == lease => {
+                Ok(Place { key, token: item.created, value: item.value.clone() })
+            }
+            Some(_) => Err(Error::invalid(format!(
+                "{key} already exists and is not attached to this lease; use another lease"
+            ))),
+        }
     }
 
     /// Returns the holder followed by the waiters in order, and the revision at which the queue was read.
@@ -201,7 +253,23 @@ impl<'a> LockQueue<'a> {
         Ok((all, reached))
     }
 
-    fn range(&self) -> Range {
+    fn explain(&self, error: Error) -> Error {
+        match error {
+            Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {
+                let name = String::from_utf8_lossy(self.name.as_bytes());
+                let why = format!(
+                    "the keys of the lock {name} span several shards; move the prefix {name}/ to \
+                     a single shard"
+                );
+                Error::Failed(ShardError::Invalid(why).into())
+            }
+            error => error,
+        }
+    }
+
+    /// Returns the range that holds the keys of the queue.
+    #[must_use]
+    pub fn range(&self) -> Range {
         Range::prefix(&[self.name.as_bytes(), b"/"].concat().into())
     }
 
@@ -214,17 +282,7 @@ impl<'a> LockQueue<'a> {
         // The queue is ordered by revision, so all its keys must be in one shard. Adding an else branch enforces this,
         // because cross-shard transactions cannot have an else branch.
         let txn = Txn { otherwise: vec![get.clone()], ..Txn::of([get]) };
-        let mut found = self.router.query(txn, options).await.map_err(|error| match error {
-            Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {
-                let name = String::from_utf8_lossy(self.name.as_bytes());
-                let why = format!(
-                    "the keys of the lock {name} span several shards; move the prefix {name}/ to \
-                     a single shard"
-                );
-                Error::Failed(ShardError::Invalid(why).into())
-            }
-            error => error,
-        })?;
+        let mut found = self.router.query(txn, options).await.map_err(|it| self.explain(it))?;
         let Some(OperationResult::Get(mut got)) = found.result.results.pop() else {
             return Err(Error::mismatch());
         };

@@ -37,7 +37,9 @@ pub use handle::Router;
 pub use leases::Leases;
 pub use listing::{Listing, ShardListing};
 pub use lock_mirror::is_in_queue;
-pub use lock_queue::{BreakOutcome, LOCKS_PREFIX, LockQueue, LockWaitOutcome, held_condition};
+pub use lock_queue::{
+    BreakOutcome, LOCKS_PREFIX, LockQueue, LockWaitOutcome, Place, held_condition,
+};
 pub use options::{ChangeOptions, ReadOptions};
 pub use poll::{POLL_TIMEOUT, Polled, poll, poll_reply};
 pub use quorate_protocol::access::{Denial, Forbidden};

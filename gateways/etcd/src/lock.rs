@@ -1,21 +1,21 @@
 //! Locks and elections. A call returns once the caller holds the lock. The calls use the lock queues of the client
-//! library, so they are mutually exclusive with `quorate lock` and `etcdctl lock` on the same name.
+//! library, but never map a name: `quorate lock deploy` is the lock `locks/deploy` here, as for `etcdctl lock`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::router::command::{
-    ANSWER_BYTES_MAX, Delete, Get, Operation, OperationResult, Put, Range, Txn,
+    ANSWER_BYTES_MAX, Delete, Operation, Put, Range, Txn,
 };
-use quorate_client::router::{Changes, LockQueue, held_condition};
-use quorate_client::{Client, Error, Key, Lease, Revision};
+use quorate_client::router::{ChangeOptions, Changes, LockQueue, Place, held_condition};
+use quorate_client::{Client, Error, Key, Lease, Revision, Value};
 
 use crate::caller::EtcdCaller;
 use crate::convert::{self, lease, signed, unsigned};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
 use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
-use crate::{errors, pb};
+use crate::{TIMEOUT, errors, pb};
 
 /// The time to live of a lock whose caller specifies no lease.
 const TTL: Duration = Duration::from_secs(60);
@@ -59,39 +59,23 @@ async fn acquire(
     if name.is_empty() {
         return Err(errors::empty_key());
     }
-    // Check the read permission first, because a caller that cannot read the queue must not join it.
-    caller
-        .run(Txn::of([Operation::Get(Get { limit: Some(0), ..Get::of(queue(name)) })]), false)
-        .await?;
     // If the caller specified no lease, create one, and keep it alive while the caller waits.
     let own = match id {
         0 => Some(Client::from(caller.client.clone()).lease(TTL).await.map_err(errors::of)?),
         _ => None,
     };
     let lease = own.as_ref().map_or(lease(id), Lease::id);
-    let key = Key::from([name, format!("/{:x}", lease.0).as_bytes()].concat());
-    let put = Put::of(key.clone(), value.into()).with_lease(lease);
-    let txn = Txn {
-        // The condition holds if the key does not exist yet.
-        compares: vec![held_condition(key.clone(), Revision(0))],
-        then: vec![Operation::Put(put.clone())],
-        // The caller is in the queue already, and keeps its place.
-        otherwise: vec![
-            Operation::Get(Get { keys_only: true, ..Get::of(Range::Key(key.clone())) }),
-            Operation::Put(put),
-        ],
-    };
-    let (result, _) = caller.run(txn, false).await?;
-    let created = match result.results.first() {
-        Some(OperationResult::Get(got)) => got.items.first().map(|item| item.created),
-        _ => None,
-    };
-    let created = created.unwrap_or(result.revision);
+    let queue = LockQueue::at(&caller.client, name);
+    let value = Value::from(value);
+    let place = queue.join(lease, value.clone(), ChangeOptions::default().timeout(TIMEOUT));
+    let Place { key, token: created, value: stored } = place.await.map_err(errors::of)?;
     let mut waiter = Waiter { caller: caller.clone(), key: key.clone(), created, acquired: false };
-    LockQueue::new(&caller.client, name)
-        .wait_for_turn(&key, created, None)
-        .await
-        .map_err(errors::of)?;
+    if stored != value {
+        // In etcd, a candidate that campaigns again proclaims its new value.
+        let put = Put { value: Some(value), ..Put::touch(key.clone()) };
+        caller.run(if_held(key.clone(), created, Operation::Put(put)), false).await?;
+    }
+    queue.wait_for_turn(&key, created, None).await.map_err(errors::of)?;
     // The wait also ends if the caller's own key was deleted, so check that the key still exists.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
     let (result, header) = caller.run(still, false).await?;
@@ -106,11 +90,6 @@ async fn acquire(
         lease: convert::lease_number(lease),
     };
     Ok((header, leader))
-}
-
-/// The keys in the queue of a lock.
-fn queue(name: &[u8]) -> Range {
-    Range::prefix(&[name, b"/"].concat().into())
 }
 
 /// Runs an operation only if the caller is still the leader. Returns whether the caller is the leader.
@@ -191,7 +170,7 @@ async fn leader_of(
     name: &[u8],
 ) -> Result<(Option<election::LeaderResponse>, Revision), Status> {
     let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
-    let (entries, as_of) = LockQueue::new(&caller.client, name).read().await.map_err(errors::of)?;
+    let (entries, as_of) = LockQueue::at(&caller.client, name).read().await.map_err(errors::of)?;
     let header = Some(caller.header(as_of));
     let kv = entries.into_iter().next().map(convert::key_value);
     let leader = kv.map(|kv| election::LeaderResponse { header, kv: Some(kv) });
@@ -213,7 +192,10 @@ pub(crate) async fn observe(
             replies.send(&leader).await?;
             last = kv;
         }
-        match Changes::new(&caller.client, queue(&name), as_of).next().await {
+        match Changes::new(&caller.client, LockQueue::at(&caller.client, &name).range(), as_of)
+            .next()
+            .await
+        {
             // Read the queue again.
             Ok(_) | Err(Error::Compacted { .. }) => {}
             Err(error) => return Err(errors::of(error)),

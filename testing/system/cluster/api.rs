@@ -153,7 +153,7 @@ fn no_duration_is_too_long_and_a_lease_needs_some_time() {
         let mut lock = client.try_lock("lock", forever, forever).await.unwrap().unwrap();
         lock.lost_within(forever).await;
         lock.unlock().await.unwrap();
-        assert!(LockQueue::new(client.router(), "lock").break_lock(Some(forever)).await.is_ok());
+        assert!(LockQueue::named(client.router(), "lock").break_lock(Some(forever)).await.is_ok());
         quorate_admin::Operator::new(client.router()).settings(forever).await.unwrap();
 
         assert_eq!(client.lease(Duration::ZERO).await.unwrap_err().kind(), ErrorKind::Invalid);

@@ -350,20 +350,20 @@ fn the_dashboard_hides_internal_keys_until_they_are_requested() {
     run_ok(cluster.dir(), &["write", "web/cafe", "1", "--ttl", "1h"]);
     let elect = ["elect", "scheduler", "--value", "worker-7", "--", "sleep", "60"];
     let mut leader = quorate(cluster.dir(), &elect).spawn().unwrap();
-    let candidates = || request(&http, "GET /v1/kv?prefix=elections/", "", "");
+    let candidates = || request(&http, "GET /v1/kv?prefix=locks/", "", "");
     wait_until("the election has a leader", || candidates().contains("worker-7"));
     let browser = &mut open(&http, "keys");
     see(browser, "#name", "cluster ");
     let tree = "document.querySelector('.tree')?.textContent";
     until(browser, &format!("{tree} === 'web/'"));
     press(browser, "label", "Show internal keys");
-    until(browser, &format!("{tree} === 'a/elections/web/'"));
+    until(browser, &format!("{tree} === 'a/locks/web/'"));
     // More internal keys than the page skips must not hide the keys after them.
     let line = |at| format!("{{\"key\":\"b/{at}.spool\",\"value\":\"\"}}\n");
     std::fs::write(cluster.dir().join("keys"), (0..2_300).map(line).collect::<String>()).unwrap();
     run_ok(cluster.dir(), &["import", "keys", "--merge"]);
     press(browser, "label", "Show internal keys");
-    until(browser, &format!("{tree} === 'b/elections/web/'"));
+    until(browser, &format!("{tree} === 'b/locks/web/'"));
     leader.kill().unwrap();
     leader.wait().unwrap();
 }

@@ -250,7 +250,7 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
     lock.wait().unwrap();
 
-    let seen = format!("{program} list elections/chief/");
+    let seen = format!("{program} list locks/chief/");
     let elect = ["elect", "chief", "--value", "me", "--", "sh", "-c", &seen];
     assert!(run_ok(dir, &elect).trim_end().ends_with("\tme"));
     assert_eq!(run(&cluster, &["lock", "a", "--", "sh", "-c", "exit 7"]).0, 7);

@@ -52,10 +52,10 @@ fn events(dir: &Path) -> String {
 async fn a_waiter_that_lost_its_place_never_gets_the_lock() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
-    let first = client.lock("locks/x", std::time::Duration::from_secs(600)).await.unwrap();
+    let first = client.lock("x", std::time::Duration::from_secs(600)).await.unwrap();
     let mut waiters =
         ["revoked", "deleted", "next"].map(|name| Holder::queue(&fleet, "lock", name));
-    let (keys, _) = LockQueue::new(client.router(), b"locks/x").read().await.unwrap();
+    let (keys, _) = LockQueue::named(client.router(), "x").read().await.unwrap();
     Leases::new(client.router()).revoke(keys[1].lease, ChangeOptions::default()).await.unwrap();
     client.delete(keys[2].key.clone()).await.unwrap();
     first.unlock().await.unwrap();
@@ -123,16 +123,15 @@ fn after_a_signal_the_lock_is_held_until_the_children_of_the_command_have_ended(
 }
 
 #[tokio::test]
-async fn a_lock_with_a_full_key_waits_and_says_for_whom() {
+async fn an_election_is_a_lock_and_a_waiter_says_who_leads() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
     let ttl = std::time::Duration::from_secs(600);
-    let held = client.election("deploy").campaign("host-a", ttl).await.unwrap();
-    fleet.run_ok(&["lock", "deploy", "--wait", "0", "--", "true"]);
-    let listed = fleet.run_ok(&["lock", "--key", "deploy", "--list"]);
+    let held = client.elect("deploy", "host-a", ttl).await.unwrap();
+    let listed = fleet.run_ok(&["lock", "deploy", "--list"]);
     assert!(listed.starts_with("deploy\theld by host-a"), "{listed}");
 
-    let mut command = fleet.command(&["lock", "--key", "deploy", "--", "true"]);
+    let mut command = fleet.command(&["lock", "deploy", "--", "true"]);
     let log = fleet.dir().join("waiter");
     let mut waiter = Process::spawn_logged(&mut command, &log);
     wait_until("it names the holder", || {

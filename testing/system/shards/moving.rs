@@ -105,10 +105,12 @@ fn leases_and_locks_outlast_a_move() {
         (kept, dropped, client.lock("app/lock", ttl).await.unwrap())
     });
     let waiter = cluster.runtime.spawn(async move { other.lock("app/lock", ttl).await });
-    let queue = async || LockQueue::new(client.router(), b"app/lock").read().await.unwrap().0.len();
+    let queue =
+        async || LockQueue::named(client.router(), b"app/lock").read().await.unwrap().0.len();
     cluster.block_on(eventually("one waits", async || (queue().await == 2).then_some(())));
 
     cluster.move_prefix("app/", 2);
+    cluster.move_prefix("locks/app/", 2);
     let moved = tokio::time::Instant::now();
     let target = cluster.operator.shard(2);
     drop(dropped);

@@ -186,7 +186,7 @@ fn the_traffic_of_a_lock_grows_linearly_with_its_waiters() {
         // Most waiters arrive together, at a queue that is long enough for the client to follow its changes.
         let holder = client.lock("lock", Duration::from_secs(600)).await.unwrap();
         let late = async {
-            let queue = LockQueue::new(client.router(), "lock");
+            let queue = LockQueue::named(client.router(), "lock");
             until("the first waiters are queued", async || {
                 match queue.read().await.unwrap().0.len() {
                     length if length as u64 > EARLY => Ok(()),

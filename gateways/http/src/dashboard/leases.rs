@@ -65,7 +65,7 @@ pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     }
     let mut locks = Vec::new();
     for name in names.into_iter().take(LEASES_MAX) {
-        let queue = match LockQueue::new(client, name.as_bytes()).read().await {
+        let queue = match LockQueue::at(client, name.as_bytes()).read().await {
             // Skip the queue if the user has permission to read its own key, but not the other keys in the queue.
             Err(Error::Refused(_)) => continue,
             found => found?.0,

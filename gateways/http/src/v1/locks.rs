@@ -1,13 +1,15 @@
-//! Locks. They share their queues with `quorate lock`: see [`LockQueue`].
+//! Locks and elections. They share their queues with `quorate lock`: see [`LockQueue`].
 
 use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use quorate_client::router::command::{
-    ANSWER_BYTES_MAX, Get, Lifetime, Operation, Put, Range, Txn,
+    ANSWER_BYTES_MAX, Txn,
 };
-use quorate_client::router::{LOCKS_PREFIX, Leases, LockQueue, Router, held_condition};
+use quorate_client::router::{
+    ChangeOptions, Leases, LockQueue, Place, Router, held_condition,
+};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -79,7 +81,7 @@ pub(super) async fn holder(
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
     let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
-    let (queue, _) = LockQueue::new(&caller.client, queue_name(&uri)).read().await?;
+    let (queue, _) = queue_of(&caller.client, &uri).read().await?;
     let first =
         queue.first().ok_or_else(|| Problem::new(Code::NotFound, "nobody holds this lock"))?;
     let lock = Lock { key: (&first.key).into(), token: first.created.0 };
@@ -116,11 +118,12 @@ pub(super) async fn lock(
         ));
     }
     let until = Instant::now() + wait.min(caller.login_time_left());
-    let name = queue_name(&uri);
-    let key = key_in_queue(&name, lease.id);
-    let token = enqueue(&caller.client, &key, lease.id, value.unwrap_or_default()).await?;
+    let value = value.unwrap_or_default().into();
+    let place =
+        queue_of(&caller.client, &uri).join(lease.id, value, ChangeOptions::default()).await?;
+    let Place { key, token, .. } = place;
     let client = caller.waiter();
-    let queue = LockQueue::new(&client, &name);
+    let queue = queue_of(&client, &uri);
     let outcome = async {
         if !wait.is_zero() {
             // The final result is read below, because the queue can change until this request has
@@ -164,13 +167,8 @@ pub(super) async fn unlock(
     uri: Uri,
     Query(UnlockParameters { lease }): Query<UnlockParameters>,
 ) -> Result<StatusCode, Problem> {
-    match caller
-        .client
-        .txn(Txn::delete(key_in_queue(&queue_name(&uri), lease.id)))
-        .await?
-        .result
-        .deleted()
-    {
+    let key = queue_of(&caller.client, &uri).key_of(lease.id);
+    match caller.client.txn(Txn::delete(key)).await?.result.deleted() {
         0 => {
             Err(Problem::new(Code::NotFound, "this lease neither holds the lock nor waits for it"))
         }
@@ -178,38 +176,58 @@ pub(super) async fn unlock(
     }
 }
 
-fn queue_name(uri: &Uri) -> Vec<u8> {
-    [LOCKS_PREFIX.as_bytes(), &path_rest(uri).unwrap_or_default()].concat()
+/// See who leads an election
+#[utoipa::path(get, path = "/v1/elections/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path)),
+    responses(
+        (status = 200, description = "The leader, with its value.", body = Holder),
+        (status = 404, description = "There is no leader."),
+    ),
+)]
+pub(super) async fn leader(
+    caller: HttpCaller,
+    uri: Uri,
+    none: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    holder(caller, uri, none).await
 }
 
-fn key_in_queue(name: &[u8], lease: LeaseId) -> Key {
-    [name, format!("/{:016x}", lease.0).as_bytes()].concat().into()
+/// Campaign in an election
+///
+/// An election is the lock with the same name. The leader's `value` is fixed when it campaigns.
+#[utoipa::path(post, path = "/v1/elections/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path), LockParameters),
+    responses(
+        (status = 200, description = "The caller is the leader.", body = Lock),
+        (status = 409, description = "The same as for `POST /v1/locks/{name}`."),
+    ),
+)]
+pub(super) async fn elect(
+    caller: HttpCaller,
+    uri: Uri,
+    parameters: Query<LockParameters>,
+) -> Result<Response, Problem> {
+    lock(caller, uri, parameters).await
 }
 
-/// Joins the queue, unless the lease is in it already. Returns the fencing token.
-async fn enqueue(
-    client: &Router,
-    key: &Key,
-    lease: LeaseId,
-    value: String,
-) -> Result<Revision, Problem> {
-    let txn = Txn {
-        compares: vec![held_condition(key.clone(), Revision(0))],
-        then: vec![Operation::Put(Put {
-            lifetime: Lifetime::Lease(lease),
-            ..Put::of(key.clone(), value.into())
-        })],
-        otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone())))],
-    };
-    let result = client.txn(txn).await?.result;
-    match result.item() {
-        None => Ok(result.revision),
-        Some(item) if item.lease == lease => Ok(item.created),
-        Some(_) => Err(Problem::new(
-            Code::Invalid,
-            format!("{key} already exists and is not attached to this lease; use another lease"),
-        )),
-    }
+/// Resign, or stop campaigning
+#[utoipa::path(delete, path = "/v1/elections/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path), UnlockParameters),
+    responses(
+        (status = 204, description = "The caller is no longer the leader or a candidate."),
+        (status = 404, description = "This lease is neither the leader nor a candidate."),
+    ),
+)]
+pub(super) async fn resign(
+    caller: HttpCaller,
+    uri: Uri,
+    parameters: Query<UnlockParameters>,
+) -> Result<StatusCode, Problem> {
+    unlock(caller, uri, parameters).await
+}
+
+fn queue_of<'a>(client: &'a Router, uri: &Uri) -> LockQueue<'a> {
+    LockQueue::named(client, path_rest(uri).unwrap_or_default())
 }
 
 enum LockState {

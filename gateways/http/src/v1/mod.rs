@@ -58,6 +58,7 @@ impl Api {
             .routes(routes!(leases::describe, leases::revoke))
             .routes(routes!(leases::renew))
             .routes(routes!(locks::holder, locks::lock, locks::unlock))
+            .routes(routes!(locks::leader, locks::elect, locks::resign))
             .routes(routes!(cluster::status))
             .split_for_parts();
         let (without_login, more) =
