@@ -20,7 +20,7 @@ use crate::lease::Lease;
 use crate::lock::{Leader, Lock};
 use crate::options::{Consistency, WatchOptions, WriteOptions};
 use crate::requester::Requester;
-use crate::router::{Changes, Leases, Listing, LockQueue, ReadOptions, Router};
+use crate::router::{Changes, Leases, Listing, LockQueue, ReadOptions, Router, Committed};
 use crate::streams::{List, Watch};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, time_left};
 use crate::token::Token;
@@ -235,6 +235,26 @@ impl Client {
         self.router().shard_of(&key, self.requester.timeout).await?.token(time_left(deadline)).await
     }
 
+    /// Settles a change to keys whose outcome is [unknown](Error::Unknown). Returns the revision of the change if it was
+    /// applied. `None` means that it was not applied and never will be, so it is safe to make the change again.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Unknown`] during an outage. Call it again later.
+    pub async fn settle(&self, token: Token) -> Result<Option<Revision>, Error> {
+        // The store runs one request for each token. If the change has run, this request gets its result. Otherwise this
+        // empty request uses up the token. A cross-shard token repeats its own commit step instead.
+        let is_across_shards = token.commit().is_some();
+        let options = self.requester.change_options().again(token);
+        match self.router().txn_with(Txn::default(), options).await {
+            Ok(Committed { result, .. }) => {
+                let has_run = is_across_shards || !result.results.is_empty();
+                Ok((result.succeeded && has_run).then_some(result.revision))
+            }
+            Err(Error::Failed(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns a stream of all future changes to `keys`. To also get their current values, use [`List::into_watch`].
     pub async fn watch(&self, keys: Keys) -> Result<Watch, Error> {
         self.watch_with(keys, WatchOptions::default()).await
@@ -268,7 +288,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails with any error from the code or the commit. Fails with [`Error::Unavailable`] if every run conflicted with
-    /// other writes until the timeout.
+    /// other writes until the timeout. After [`Error::Unknown`], call [`settle`](Self::settle) before you run it again.
     pub async fn transaction<T, E, Running>(
         &self,
         code: impl Fn(Transaction) -> Running,
@@ -380,6 +400,7 @@ impl Client {
     }
 
     /// Returns the underlying router, which exposes the wire protocol.
+    #[doc(hidden)]
     #[must_use]
     pub fn router(&self) -> &Router {
         &self.requester.router
@@ -416,6 +437,7 @@ impl Client {
     }
 }
 
+#[doc(hidden)]
 impl From<Router> for Client {
     fn from(router: Router) -> Self {
         let requester = Requester { router, timeout: DEFAULT_TIMEOUT };

@@ -54,10 +54,8 @@ pub enum Error {
         /// The reason why the last attempt failed.
         why: String,
     },
-    /// The change may or may not have been applied. Pass this token to [`WriteOptions::again`] to retry without the
-    /// risk of applying the change twice.
-    ///
-    /// [`WriteOptions::again`]: crate::WriteOptions::again
+    /// The change may or may not have been applied. Pass the token to [`Client::settle`](crate::Client::settle) to find
+    /// out.
     #[error("outcome unknown, the request may or may not have been applied: {why}")]
     Unknown {
         /// Identifies the request.
@@ -98,7 +96,7 @@ pub enum ErrorKind {
     Compacted,
     /// The cluster is unavailable, and nothing was changed. Try again later.
     Unavailable,
-    /// A change may or may not have been applied. Repeat it with its token, or read the key.
+    /// A change may or may not have been applied. Settle it with its token, or read the key.
     OutcomeUnknown,
 }
 

@@ -1,15 +1,14 @@
 #![doc = include_str!("../README.md")]
-//!
-//! ## The levels of this crate
-//!
-//! Each level calls only the one below. Applications need only the first.
-//!
-//! 1. [`Client`], with the types at the root of this crate.
-//! 2. [`router`] sends wire protocol requests to the shards that own their keys. [`shards`] contains its routing logic.
-//! 3. [`connection`] sends one request to one cluster. Its retries and tokens are a pure state machine, which Quorate's
-//!    simulator also runs.
-//!
-//! The client caches no values, and never retries a request after returning its result.
+
+// The crate has three levels, and each calls only the one below. Applications need only the first. The other two are
+// public for Quorate's own programs, and may change with any release.
+//
+// 1. `Client`, with the types at the root of this crate.
+// 2. `router` sends wire protocol requests to the shards that own their keys. `shards` contains its routing logic.
+// 3. `connection` sends one request to one cluster. Its retries and tokens are a pure state machine, which Quorate's
+//    simulator also runs.
+//
+// The client caches no values, and never retries a request after returning its result.
 
 mod client;
 mod connect;
@@ -24,8 +23,11 @@ mod requester;
 mod error;
 mod token;
 pub mod device_time;
+#[doc(hidden)]
 pub mod router;
+#[doc(hidden)]
 pub mod shards;
+#[doc(hidden)]
 pub mod connection;
 mod results;
 mod address;
@@ -41,6 +43,8 @@ pub use error::{ADDRESSES_MAX, ConnectError, Error, ErrorKind};
 pub use lease::Lease;
 pub use lock::{Leader, Lock, Loss};
 pub use options::{Consistency, WatchOptions, WriteOptions};
+pub use quorate_protocol::command::CommandError;
+pub use quorate_protocol::rpc::kv::Refused;
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Headers, Key, Value};
 pub use streams::{List, Watch};

@@ -77,16 +77,9 @@ impl WriteOptions {
     }
 
     /// Sends the change with an unused token from [`Client::token`](crate::Client::token). A program that saves the
-    /// token first can safely repeat the change after it restarts.
+    /// token first can [settle](crate::Client::settle) the change after it restarts.
     pub fn token(mut self, token: Token) -> Self {
         self.change = self.change.token(token);
-        self
-    }
-
-    /// Repeats the change that was sent with this token. The key, value and options must be the same. If the change was
-    /// already applied, you get the original result and nothing is applied twice.
-    pub fn again(mut self, token: Token) -> Self {
-        self.change = self.change.again(token);
         self
     }
 

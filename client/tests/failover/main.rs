@@ -208,7 +208,7 @@ async fn a_refusal_of_a_request_sent_before_is_unknown() {
     let (client, _, _fakes) =
         cluster(|_| refused(Refused::Invalid { why: "off".to_owned() })).await;
     let token = client.router().token(Duration::from_secs(1)).await.unwrap();
-    let again = client.write_with("k", "v", WriteOptions::default().again(token.clone())).await;
+    let again = client.settle(token.clone()).await;
     assert!(matches!(again, Err(Error::Unknown { token: named, .. }) if named == token));
     let fresh = client.write_with("k", "v", WriteOptions::default().token(token.clone())).await;
     assert!(matches!(fresh, Err(Error::Refused(_))), "{fresh:?}");
@@ -325,7 +325,7 @@ async fn expired_at_the_first_attempt_gets_a_new_token() {
     let tokens = seen.tokens();
     assert!(tokens[0].request < tokens[1].request, "a new token, since the first was not applied");
     assert_eq!(tokens[1].start_index, Index(3), "the reply has the newest index");
-    let named = client.write_with("k", "v", WriteOptions::default().again(tokens[0].into())).await;
+    let named = client.settle(tokens[0].into()).await;
     assert_eq!(named, Err(Error::Expired { token: tokens[0].into() }));
 }
 

@@ -41,6 +41,7 @@ fn a_repeated_transaction_returns_the_results_of_all_shards() {
         // Serialize and restore the token, as a program would across a restart.
         let token: Token = serde_json::from_str(&serde_json::to_string(&token).unwrap()).unwrap();
         let restarted = cluster.client(2);
+        assert!(restarted.settle(token.clone()).await.unwrap().is_some());
         let again = restarted.router().txn_with(txn, ChangeOptions::default().again(token)).await;
         let results = again.unwrap().result.results;
         let is_complete = matches!(
