@@ -32,7 +32,7 @@ impl<'a> Access<'a> {
     }
 
     /// Changes users and roles atomically. The new permissions apply to every request that starts afterwards. The
-    /// exception is a lagging node, which still uses the old permissions for weak reads and watches. Such a node has no
+    /// exception is a lagging node, which still uses the old permissions for stale reads and watches. Such a node has no
     /// data that was written after the change.
     pub async fn change(
         self,
@@ -167,6 +167,6 @@ impl<'a> Access<'a> {
 
 /// Returns how current this shard's copy of the users is, as a revision of the first shard.
 async fn users_at(shard: &Router, timeout: Duration) -> Result<Revision, Error> {
-    let found = shard.calls(Level::Majority).shard(within(timeout), shard.acts_for()).await?;
+    let found = shard.calls(Level::Linearizable).shard(within(timeout), shard.acts_for()).await?;
     Ok(found.map_err(Error::Refused)?.map(|status| status.users_at).unwrap_or_default())
 }

@@ -70,6 +70,6 @@ pub async fn current_status(
     shard: &Router,
     timeout: Duration,
 ) -> Result<Option<ShardStatus>, Error> {
-    let status = shard.calls(Level::Majority).shard(within(timeout), shard.acts_for()).await?;
+    let status = shard.calls(Level::Linearizable).shard(within(timeout), shard.acts_for()).await?;
     Ok(status.map_err(Error::Refused)?.map(|status| *status))
 }

@@ -20,7 +20,7 @@ use crate::lease::Lease;
 use crate::lock::{Leader, Lock};
 use crate::options::{Consistency, WatchOptions, WriteOptions};
 use crate::requester::Requester;
-use crate::router::{Changes, Leases, Listing, LockQueue, ReadOptions, Router, Committed};
+use crate::router::{Changes, Committed, Leases, Listing, LockQueue, ReadOptions, Router};
 use crate::streams::{List, Watch};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, time_left};
 use crate::token::Token;
@@ -34,6 +34,7 @@ use crate::transaction::{self, Transaction};
 pub struct Client {
     requester: Requester,
     consistency: Consistency,
+    nearby: bool,
 }
 
 impl Client {
@@ -72,7 +73,14 @@ impl Client {
     /// linearizable.
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        Self { requester: self.requester.clone(), consistency }
+        Self { consistency, ..self.clone() }
+    }
+
+    /// Returns a clone whose linearizable reads and lists go to any node instead of the coordinator. They are just as
+    /// consistent, and their throughput grows with the number of nodes.
+    #[must_use]
+    pub fn nearby(&self) -> Self {
+        Self { nearby: true, ..self.clone() }
     }
 
     /// Reads the value of a key. Returns `None` if the key does not exist.
@@ -407,7 +415,7 @@ impl Client {
     }
 
     fn read_options(&self) -> ReadOptions {
-        self.consistency.apply(self.requester.read_options())
+        self.consistency.apply(self.requester.read_options()).nearby(self.nearby)
     }
 
     async fn apply(&self, txn: Txn) -> Result<TxnResult, Error> {
@@ -441,7 +449,7 @@ impl Client {
 impl From<Router> for Client {
     fn from(router: Router) -> Self {
         let requester = Requester { router, timeout: DEFAULT_TIMEOUT };
-        Self { requester, consistency: Consistency::default() }
+        Self { requester, consistency: Consistency::default(), nearby: false }
     }
 }
 

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{Compare,};
-use quorate_protocol::ids::{ Revision};
+use quorate_protocol::command::Compare;
+use quorate_protocol::ids::Revision;
 use quorate_protocol::record::{Key, Value};
 
 use crate::error::Error;

@@ -14,17 +14,15 @@ use crate::token::Token;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Linearizable. The coordinator answers, and a majority confirms it.
+    /// Includes every write that was acknowledged before the read.
     #[default]
-    Majority,
-    /// Also linearizable, but any node can answer, so read throughput grows with the number of nodes.
-    Nearby,
+    Linearizable,
     /// Committed, but possibly stale. Any node answers at once, even without a majority.
-    Weak,
-    /// A weak read from a node that has reached this revision. Pass the revision of your last write to read your own
+    Stale,
+    /// A stale read from a node that has reached this revision. Pass the revision of your last write to read your own
     /// writes. In a sharded cluster, the revision must come from the shard that owns the keys.
     AtLeast(Revision),
-    /// A weak read with bounded staleness: it includes every write that was acknowledged at least this long before the
+    /// A stale read with bounded staleness: it includes every write that was acknowledged at least this long before the
     /// call. The read fails if no node can guarantee that.
     MaxAge(Duration),
 }
@@ -32,11 +30,10 @@ pub enum Consistency {
 impl Consistency {
     pub(crate) fn apply(self, options: ReadOptions) -> ReadOptions {
         match self {
-            Self::Majority => options.level(Level::Majority),
-            Self::Nearby => options.level(Level::Nearby),
-            Self::Weak => options.level(Level::Weak),
-            Self::AtLeast(revision) => options.level(Level::Weak).at_least(revision),
-            Self::MaxAge(age) => options.level(Level::Weak).max_age(age),
+            Self::Linearizable => options.level(Level::Linearizable),
+            Self::Stale => options.level(Level::Stale),
+            Self::AtLeast(revision) => options.level(Level::Stale).at_least(revision),
+            Self::MaxAge(age) => options.level(Level::Stale).max_age(age),
         }
     }
 }

@@ -18,11 +18,11 @@ pub struct QueryResult {
     pub applied: EntryId,
     /// The node that answered.
     pub by: NodeId,
-    /// For a weak read, the milliseconds since the answering node heard from its coordinator, or from a majority if it
+    /// For a stale read, the milliseconds since the answering node heard from its coordinator, or from a majority if it
     /// is the coordinator. An observer that has not caught up since it started reports
     /// [`AGE_UNKNOWN`](quorate_protocol::rpc::kv::AGE_UNKNOWN). `None` for the other consistency levels.
     pub heard_ms_ago: Option<u64>,
-    /// The members that confirmed the read. Empty for a weak read.
+    /// The members that confirmed the read. Empty for a stale read.
     pub agreement: Agreement,
 }
 

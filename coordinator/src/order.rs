@@ -343,7 +343,7 @@ fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Re
 
 /// Checks the size of a transaction, its keys and its values. Patterns apply only to writes: a key
 /// stored under an older pattern can still be read and deleted.
-pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
+fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
     if let Some(why) = txn.validation_error() {
         return Err(invalid(why));
     }

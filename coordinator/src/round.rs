@@ -27,7 +27,7 @@ use super::event::{CallId, Query};
 use super::leases::Leases;
 use super::streams::{Streams, TRANSFER_ORDER_INTERVAL, transfer_order};
 use super::takeover::RETRY_INTERVAL;
-use super::{BATCH_INTERVAL_MIN, Core, Phase, StepContext, order};
+use super::{BATCH_INTERVAL_MIN, Core, Phase, StepContext};
 
 /// The maximum number of requests that can wait for a round. Further requests are refused as busy.
 pub const QUERIES_WAITING_MAX: usize = 1 << 16;
@@ -246,7 +246,7 @@ impl Round {
         for waiting in std::mem::take(&mut self.waiting) {
             let reply = match &waiting.query {
                 Query::Read(who, txn) => {
-                    shares.read(store, who, (txn, Level::Majority), now).map(|answer| {
+                    shares.read(store, who, (txn, Level::Linearizable), now).map(|answer| {
                         let heard_ms_ago = None;
                         let agreement = agreement.clone();
                         KvResponse::Read(ReadReply::Served {
@@ -440,13 +440,8 @@ impl Core {
         deadline: Moment,
     ) {
         let waiting = QueuedQuery { call, query, deadline };
-        let refused = match &waiting.query {
-            _ if matches!(self.phase, Phase::Idle) => Some(Refused::NotCoordinator { hint: None }),
-            Query::Read(_, txn) => order::check_txn(txn, &self.patterns).err(),
-            Query::KeepAlive { .. } | Query::Confirm(_) => None,
-        };
-        if let Some(refused) = refused {
-            step.effects.push(refuse(&waiting, refused));
+        if matches!(self.phase, Phase::Idle) {
+            step.effects.push(refuse(&waiting, Refused::NotCoordinator { hint: None }));
         } else if let Query::Confirm(Some(follower)) = waiting.query
             && self.is_majority_with(follower, step.replica.promised)
             && step.replica.applied.epoch == self.view.epoch

@@ -40,7 +40,7 @@ impl SavedCursor {
         saved.map(|info| Self { paces: info.pacing.is_some(), cursor: info.cursor }).collect()
     }
 
-    /// Reads the cursors of these shards. The lists come from any one node, so a weak backup has them too.
+    /// Reads the cursors of these shards. The lists come from any one node, so a stale backup has them too.
     pub(super) async fn read(shards: &[Router]) -> Result<Vec<Self>, Error> {
         let mut all = Vec::new();
         for shard in shards {

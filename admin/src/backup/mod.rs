@@ -137,7 +137,7 @@ pub struct Backup {
     revision: Option<Revision>,
     /// The revision of each shard that holds some of the keys.
     revisions: BTreeMap<ShardId, Revision>,
-    /// The age of the data in the first response, if that response came from a weak read.
+    /// The age of the data in the first response, if that response came from a stale read.
     age_ms: Option<u64>,
     writer: BackupWriter,
     is_plain: bool,
@@ -226,7 +226,7 @@ impl Backup {
         &self.writer.missing
     }
 
-    /// A weak backup is meant for a cluster without a majority, so it does not wait long for the registry.
+    /// A stale backup is meant for a cluster without a majority, so it does not wait long for the registry.
     fn settings_timeout(&self) -> Duration {
         match self.age_ms {
             Some(_) => SETTINGS_TIMEOUT + self.client.connection().links().setup_time(),
@@ -304,16 +304,16 @@ impl Backup {
     /// the result then either belongs to another user, or expired or was revoked after that revision.
     async fn read_leases(&self) -> Result<Ttls, Error> {
         let shards = self.shards()?;
-        // Use a short timeout for a backup that uses weak reads. It must work without a coordinator, but only a
+        // Use a short timeout for a backup that uses stale reads. It must work without a coordinator, but only a
         // coordinator can list leases.
-        let is_weak = self.age_ms.is_some();
-        let timeout = if is_weak { SETTINGS_TIMEOUT } else { LEASES_TIMEOUT };
+        let is_stale = self.age_ms.is_some();
+        let timeout = if is_stale { SETTINGS_TIMEOUT } else { LEASES_TIMEOUT };
         let mut ttls = Ttls::new();
         for shard in &shards {
             match Leases::new(shard).list(None, timeout).await {
                 Ok(all) => ttls.extend(all.into_iter().map(|it| (it.lease, it.ttl))),
                 Err(Error::Refused(Refused::Denied(_))) => {}
-                Err(_) if is_weak => {}
+                Err(_) if is_stale => {}
                 Err(error) => return Err(error),
             }
         }
@@ -365,7 +365,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Returns how stale the backup may be if it uses weak reads, as in
+    /// Returns how stale the backup may be if it uses stale reads, as in
     /// [`QueryResult`](quorate_client::router::QueryResult).
     #[must_use]
     pub fn heard_ms_ago(&self) -> Option<u64> {

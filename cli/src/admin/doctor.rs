@@ -36,7 +36,7 @@ pub(crate) async fn examine(
     // The status needs no login, so a wrong password would go unnoticed.
     if target.credentials.login.is_some()
         && let Err(why @ Error::Refused(Refused::Denied(_))) = Access::new(&client)
-            .check_login(ReadOptions::default().level(Level::Weak).timeout(timeout))
+            .check_login(ReadOptions::default().level(Level::Stale).timeout(timeout))
             .await
     {
         return Err(why.into());

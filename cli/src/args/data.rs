@@ -61,7 +61,7 @@ pub(crate) enum Data {
     Register(Register),
     /// Write a consistent snapshot of all keys, users and settings to a file
     ///
-    /// If the cluster has lost its quorum, add `--level weak` to back up the data of one node.
+    /// If the cluster has lost its quorum, add `--level stale` to back up the data of one node.
     #[command(
         after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
         from an observer\n  quorate backup all.jsonl --checkpoint /var/lib/quorate-observer  \

@@ -93,8 +93,8 @@ pub(crate) enum Command {
     /// Run an observer: a non-voting read replica close to its clients
     ///
     /// An observer replicates the cluster's data over outgoing connections only. Clients connect to it like to any
-    /// machine. It serves weak reads and watches locally, and forwards writes to the cluster. If it loses its
-    /// connection to the cluster, it continues to serve weak reads.
+    /// machine. It serves stale reads and watches locally, and forwards writes to the cluster. If it loses its
+    /// connection to the cluster, it continues to serve stale reads.
     #[command(
         after_help = "Examples:\n  quorate observe 10.0.0.1,10.0.0.2 --tls certs/office --listen 0.0.0.0\n  quorate read --server 127.0.0.1:4770 --max-age 2s KEY"
     )]

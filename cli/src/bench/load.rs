@@ -86,7 +86,10 @@ impl Load {
 
     async fn read(&self, client: &Router, key: u32) -> Result<(), Error> {
         let consistency = self.plan.consistency;
-        let options = ReadOptions::default().level(consistency.level).max_age(consistency.max_age);
+        let options = ReadOptions::default()
+            .level(consistency.level)
+            .nearby(consistency.nearby)
+            .max_age(consistency.max_age);
         client.query(Txn::get(key_name(key)), options.timeout(self.plan.timeout)).await.map(drop)
     }
 

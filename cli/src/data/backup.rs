@@ -26,7 +26,7 @@ use crate::admin::settings::fixed_settings;
 use crate::args;
 use crate::wildcard::print_wildcard;
 
-/// A backup that uses weak reads prints a warning if its data may be older than this.
+/// A backup that uses stale reads prints a warning if its data may be older than this.
 const WARN_AGE_MS: u64 = 5_000;
 
 /// Runs `backup`, or `export` if `is_plain` is set.
@@ -131,19 +131,19 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
                 Code::Unavailable,
                 "if a shard is unavailable, add --partial to back up the others",
             ),
-        Level::Weak => Failure::from(error),
+        Level::Stale => Failure::from(error),
         _ => Failure::from(error).hint_if(
             Code::Unavailable,
-            "if the cluster has lost its quorum, add --level weak to back up the data of one node",
+            "if the cluster has lost its quorum, add --level stale to back up the data of one node",
         ),
     };
     while let Some(lines) = backup.next().await.map_err(unread)? {
         to.write(&lines, backup.keys())?;
     }
     to.finish(backup.keys(), &backup.as_of(), backup.expiring())?;
-    if consistency.level == Level::Weak && matches!(backup.as_of(), AsOf::Shards(_)) {
+    if consistency.level == Level::Stale && matches!(backup.as_of(), AsOf::Shards(_)) {
         print_message(
-            "warning: at level weak, each shard is read at a different point in time, so the file may \
+            "warning: at level stale, each shard is read at a different point in time, so the file may \
              contain only part of a cross-shard transaction",
         );
     }

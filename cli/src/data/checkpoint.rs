@@ -55,7 +55,7 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
              least once"
         ))
     })?;
-    let read = |get| store.read_weakly(&Txn::of([Operation::Get(get)]));
+    let read = |get| store.read_stale(&Txn::of([Operation::Get(get)]));
     let mut writer = BackupWriter::default();
     let as_of = AsOf::Revision(store.revision());
     if !is_plain {

@@ -29,7 +29,7 @@ impl DirectoryHint {
         if command.common().request.format() == Format::Json {
             return None;
         }
-        let level = command.consistency().map_or(Level::Majority, |it| it.level);
+        let level = command.consistency().map_or(Level::Linearizable, |it| it.level);
         let (key, instead) = match command {
             Data::Read(args) => (args.key.clone(), "list"),
             Data::Delete(args) => (args.key.clone()?, "delete --prefix"),

@@ -28,6 +28,7 @@ use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
     ReadOptions::default()
         .level(consistency.level)
+        .nearby(consistency.nearby)
         .max_age(consistency.max_age)
         .timeout(request.timeout)
 }

@@ -16,7 +16,7 @@ pub(super) fn origin(found: &QueryResult, what: &str) -> String {
     }
 }
 
-/// The age of a weak read, as the end of a sentence about the node that answered.
+/// The age of a stale read, as the end of a sentence about the node that answered.
 pub(super) fn last_heard(ms: u64) -> String {
     match ms {
         _ if ms == AGE_UNKNOWN.0 => {

@@ -161,6 +161,7 @@ impl Grammar {
         request.verbose |= self.request.verbose;
         if let Some(consistency) = data.consistency().filter(|_| !is_given("max_age")) {
             consistency.max_age = self.consistency.max_age;
+            consistency.nearby |= self.consistency.nearby;
             if !is_given("level") {
                 consistency.level = self.consistency.level;
             }
@@ -218,7 +219,7 @@ mod tests {
     fn grammar() -> Grammar {
         let timeout = Duration::from_secs(7);
         let request = RequestArgs { timeout, output: Format::Text, json: false, verbose: false };
-        Grammar::new(request, Consistency { level: Level::Weak, max_age: None })
+        Grammar::new(request, Consistency { level: Level::Stale, nearby: false, max_age: None })
     }
 
     fn wrong(line: &str) -> String {
@@ -233,11 +234,12 @@ mod tests {
         let ShellStep::Data(mut data) = grammar().parse("GET k --json").unwrap() else { panic!() };
         assert_eq!(data.common().request.format(), Format::Json);
         assert_eq!(data.common().request.timeout, Duration::from_secs(7));
-        assert_eq!(data.consistency().unwrap().level, Level::Weak);
-        let ShellStep::Data(mut data) = grammar().parse("read k --level majority").unwrap() else {
+        assert_eq!(data.consistency().unwrap().level, Level::Stale);
+        let ShellStep::Data(mut data) = grammar().parse("read k --level linearizable").unwrap()
+        else {
             panic!()
         };
-        assert_eq!(data.consistency().unwrap().level, Level::Majority);
+        assert_eq!(data.consistency().unwrap().level, Level::Linearizable);
         for flag in ["--server", "--tls", "--user", "--context", "--trace", "--trace-name"] {
             assert!(wrong(&format!("read k {flag} x")).contains(flag), "{flag}");
         }

@@ -176,7 +176,7 @@ impl Connection {
     /// Returns whether the node in this process answers the read immediately. Such a read does not count towards the
     /// in-flight limit, because blocked requests can use up that limit while there is no majority.
     pub(crate) fn is_local(&self, read: &Read) -> bool {
-        self.0.links.own_node().is_some() && read.level == Level::Weak
+        self.0.links.own_node().is_some() && read.level == Level::Stale
     }
 
     pub(crate) async fn token(&self, deadline: Instant) -> Result<Token, Error> {

@@ -127,7 +127,7 @@ impl Shards for AcrossShards<'_> {
 
     async fn round_trip(&self, shard: ShardId) -> Millis {
         let began = Instant::now();
-        match self.read(shard, Txn::default(), Level::Majority).await {
+        match self.read(shard, Txn::default(), Level::Linearizable).await {
             Ok(_) => millis(began.elapsed()),
             Err(_) => Millis(0),
         }

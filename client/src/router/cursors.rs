@@ -25,7 +25,7 @@ impl<'a> Cursors<'a> {
 
     /// Lists the cursors that the user is allowed to change. The list comes from one node and can be slightly stale.
     pub async fn list(self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
-        let found = self.0.calls(Level::Weak).cursors(within(timeout), self.0.acts_for()).await?;
+        let found = self.0.calls(Level::Stale).cursors(within(timeout), self.0.acts_for()).await?;
         Ok(found.map_err(Error::Refused)?.0)
     }
 

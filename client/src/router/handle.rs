@@ -141,7 +141,7 @@ impl Router {
     /// this consistency level.
     #[must_use]
     pub fn calls(&self, level: Level) -> KvClient<Stub<'_>> {
-        self.own.connection.calls(self.own.route(level, None))
+        self.own.connection.calls(self.own.route(level == Level::Linearizable, None))
     }
 
     /// Applies a command at most once.
@@ -186,7 +186,7 @@ impl Router {
         Ok(self.own.connection.token(deadline_after(timeout)).await?.into())
     }
 
-    /// Runs a read-only transaction. The result is a consistent snapshot, unless it is a weak read of several shards.
+    /// Runs a read-only transaction. The result is a consistent snapshot, unless it is a stale read of several shards.
     #[boxed]
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         check_limits(&txn)?;

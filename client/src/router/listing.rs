@@ -145,7 +145,7 @@ impl Listing {
         self.options.max_age = None;
         if self.router.connection().links().own_node().is_some() || is_of_observer {
             // Later pages read the same state at the same revision, so they need no confirmation by a majority.
-            self.options.level = Level::Weak;
+            self.options.level = Level::Stale;
         }
         let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
         let get = Get { at: Some(at), limit, ..get };

@@ -14,11 +14,12 @@ use crate::token::Token;
 /// use std::time::Duration;
 /// use quorate_client::router::{Level, ReadOptions};
 ///
-/// let options = ReadOptions::default().level(Level::Weak).timeout(Duration::from_secs(1));
+/// let options = ReadOptions::default().level(Level::Stale).timeout(Duration::from_secs(1));
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct ReadOptions {
     pub(crate) level: Level,
+    pub(crate) nearby: bool,
     pub(crate) at_least: Revision,
     pub(crate) max_age: Option<Duration>,
     pub(crate) timeout: Duration,
@@ -27,7 +28,8 @@ pub struct ReadOptions {
 impl Default for ReadOptions {
     fn default() -> Self {
         Self {
-            level: Level::Majority,
+            level: Level::Linearizable,
+            nearby: false,
             at_least: Revision(0),
             max_age: None,
             timeout: DEFAULT_TIMEOUT,
@@ -36,16 +38,23 @@ impl Default for ReadOptions {
 }
 
 impl ReadOptions {
-    /// The consistency of the read. [`Level::Majority`] and [`Level::Nearby`] are linearizable;
-    /// [`Level::Weak`] is answered by any one node and may be stale.
+    /// Sets the consistency of the read.
     #[must_use]
     pub fn level(mut self, level: Level) -> Self {
         self.level = level;
         self
     }
 
+    /// Lets any node answer a linearizable read, so that read throughput grows with the number of nodes. By default, the
+    /// coordinator answers.
+    #[must_use]
+    pub fn nearby(mut self, nearby: bool) -> Self {
+        self.nearby = nearby;
+        self
+    }
+
     /// Waits until the answering node has reached this revision. Pass the revision of your last write or read, so that
-    /// weak reads never go back in time. In a sharded cluster, the revision must come from the shard that owns the
+    /// stale reads never go back in time. In a sharded cluster, the revision must come from the shard that owns the
     /// keys.
     #[must_use]
     pub fn at_least(mut self, revision: Revision) -> Self {
@@ -53,9 +62,9 @@ impl ReadOptions {
         self
     }
 
-    /// Accepts a weak read only if it includes every write that was acknowledged at least this long before the call. If
+    /// Accepts a stale read only if it includes every write that was acknowledged at least this long before the call. If
     /// no responding node can guarantee that, the read fails immediately with
-    /// [`Error::Unavailable`](crate::Error::Unavailable). The other levels are never stale.
+    /// [`Error::Unavailable`](crate::Error::Unavailable). A linearizable read meets any bound.
     #[must_use]
     pub fn max_age(mut self, max_age: impl Into<Option<Duration>>) -> Self {
         self.max_age = max_age.into();

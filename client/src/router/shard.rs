@@ -67,13 +67,9 @@ impl Shard {
         waits_for_locks: bool,
         deadline: Instant,
     ) -> Result<QueryResult, Error> {
-        let ReadOptions { mut level, at_least, max_age, .. } = options;
-        let route = self.route(level, max_age);
-        // A nearby read is equally linearizable, and does not require the node at that address to be the coordinator.
-        if level == Level::Majority && route != Route::Coordinator {
-            level = Level::Nearby;
-        }
-        let read = Read { txn, level, at_least, shard: None };
+        let ReadOptions { level, nearby, at_least, max_age, .. } = options;
+        let route = self.route(level == Level::Linearizable && !nearby, max_age);
+        let read = Read { txn, level, nearby: route != Route::Coordinator, at_least, shard: None };
         let _slot = match self.connection.is_local(&read) {
             true => None,
             false => self.user_slot(deadline).await?,
@@ -82,17 +78,17 @@ impl Shard {
     }
 
     pub(super) async fn status(&self, deadline: Instant) -> Result<Option<ShardStatus>, Error> {
-        let node = self.connection.calls(self.route(Level::Weak, None));
+        let node = self.connection.calls(self.route(false, None));
         let found = node.shard(until(deadline), self.principal()).await?;
         Ok(found.map_err(Error::Refused)?.map(|status| *status))
     }
 
-    /// The process that answers a read of this level.
-    pub(super) fn route(&self, level: Level, max_age: Option<Duration>) -> Route {
+    /// The process that answers a read.
+    pub(super) fn route(&self, prefers_coordinator: bool, max_age: Option<Duration>) -> Route {
         let max_age = max_age.map(millis);
         match self.via.clone().or_else(|| self.own_node()) {
             Some(address) => Route::OneNode { address, max_age },
-            None if level == Level::Majority => Route::Coordinator,
+            None if prefers_coordinator => Route::Coordinator,
             None => {
                 // On a slow network, the first call to a node spends most of its time connecting.
                 let setup = millis(self.connection.links().setup_time());

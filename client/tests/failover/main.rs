@@ -344,7 +344,7 @@ async fn an_index_of_an_abandoned_history_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_weak_read_finds_a_live_node() {
+async fn a_stale_read_finds_a_live_node() {
     let known = known();
     let seen = Seen::default();
     let alive = node(&known, &seen, |_| Do::Hold).await;
@@ -356,7 +356,7 @@ async fn a_weak_read_finds_a_live_node() {
     let (client, _server) = connect(&known, said).await;
     for _ in 0..10 {
         let reading =
-            client.router().query(Txn::get("k"), ReadOptions::default().level(Level::Weak)).await;
+            client.router().query(Txn::get("k"), ReadOptions::default().level(Level::Stale)).await;
         assert_eq!(reading.unwrap().by, NodeId(1));
     }
 }

@@ -4,9 +4,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::builder::{
-    ArgPredicate, FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser,
-};
+use clap::builder::{ArgPredicate, FalseyValueParser, PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use quorate_client::router::Level;
@@ -117,25 +115,22 @@ impl RequestArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Consistency {
-    /// The consistency level of reads. `majority` and `nearby` are linearizable, and any node can serve `nearby`.
-    /// `weak` may return stale data
-    #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
-    #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
+    /// The consistency level of reads. A `stale` read may miss recent writes, but works without a majority
+    #[arg(long, env = "QUORATE_LEVEL", default_value = "linearizable")]
+    #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "stale"))]
     #[arg(value_parser = level_parser())]
     pub level: Level,
-    /// Bounded staleness: read at level `weak`, but exit with 5 if the data may be older than this, such as 2s. Has no
-    /// effect with the other levels, which never return stale data
+    /// Let any node answer a linearizable read, instead of the coordinator. This spreads the load of reads
+    #[arg(long, env = "QUORATE_NEARBY", value_parser = clap::builder::FalseyValueParser::new())]
+    pub nearby: bool,
+    /// Bounded staleness: read at level `stale`, but exit with 5 if the data may be older than this, such as 2s
     #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
     pub max_age: Option<Duration>,
 }
 
-pub fn level_parser() -> impl TypedValueParser<Value = Level> {
-    let names = [PossibleValue::new("majority").alias("strong"), "nearby".into(), "weak".into()];
-    PossibleValuesParser::new(names).map(|name| match name.as_str() {
-        "nearby" => Level::Nearby,
-        "weak" => Level::Weak,
-        _ => Level::Majority,
-    })
+fn level_parser() -> impl TypedValueParser<Value = Level> {
+    PossibleValuesParser::new(["linearizable", "stale"])
+        .map(|name| if name == "stale" { Level::Stale } else { Level::Linearizable })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -48,7 +48,7 @@ impl Store {
             })
         };
         // A transaction for another shard must be applied, so that its answer redirects the client.
-        if pace == Pace::Unpaced || keys().next().is_none() || self.admits_weakly(txn).is_err() {
+        if pace == Pace::Unpaced || keys().next().is_none() || self.admits_stale(txn).is_err() {
             return Ok(());
         }
         let mut is_kept = false;

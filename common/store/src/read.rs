@@ -71,8 +71,8 @@ impl Store {
 
     /// Runs a read-only transaction, ignoring locks.
     #[must_use]
-    pub fn read_weakly(&self, txn: &Txn) -> Answer {
-        self.admits_weakly(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
+    pub fn read_stale(&self, txn: &Txn) -> Answer {
+        self.admits_stale(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
     }
 
     fn run_read(&self, txn: &Txn) -> Answer {

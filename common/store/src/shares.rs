@@ -137,7 +137,7 @@ impl Shares {
         // A read without keys only asks for the revision.
         self.admit(store, if txn.count() == 0 { &Principal::Machine } else { who }, now)?;
         let before = store.cost();
-        let answer = if level == Level::Weak { store.read_weakly(txn) } else { store.read(txn) };
+        let answer = if level == Level::Stale { store.read_stale(txn) } else { store.read(txn) };
         let cost = store.cost() - before + sending_cost(&answer);
         self.bill(store, who, cost, now);
         if store.is_damaged() { Err(Refused::Damaged) } else { Ok(answer) }

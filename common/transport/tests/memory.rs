@@ -117,13 +117,13 @@ fn directory(count: usize) -> Directory {
 
 fn transactions() {
     let get = || Operation::Get(Get::of(Range::Key(Key::default())));
-    let read = |txn| request(KvRequest::Read { read: Read::majority(txn), user: None });
+    let read = |txn| request(KvRequest::Read { read: Read::linearizable(txn), user: None });
     check("operations", |n| read(Txn::of(vec![get(); n])));
     check("nested operations", |n| {
         read(Txn::of([Operation::Txn(Box::new(Txn::of(vec![get(); n])))]))
     });
     check("forwarded operations", |n| {
-        let read = Read::majority(Txn::of(vec![get(); n]));
+        let read = Read::linearizable(Txn::of(vec![get(); n]));
         let author = Default::default();
         let inner = KvRequest::Read { read, user: None };
         request(SourceRequest::Forward { author, request: Box::new(inner) })

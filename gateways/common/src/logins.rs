@@ -284,8 +284,8 @@ impl Logins {
         let is_denied =
             |it: &Result<(), Error>| matches!(it, Err(Error::Refused(Refused::Denied(_))));
         let mut checked =
-            check(ReadOptions::default().timeout(READ_TIMEOUT).level(Level::Weak)).await;
-        // The node that served the weak read may not know a new user yet.
+            check(ReadOptions::default().timeout(READ_TIMEOUT).level(Level::Stale)).await;
+        // The node that served the stale read may not know a new user yet.
         if is_denied(&checked) && caller.who.name().is_some() {
             checked = self.read(check).await;
         }
@@ -318,8 +318,8 @@ impl Logins {
         self.read(|options| Access::new(&self.client).user(name, options)).await
     }
 
-    /// Runs `read` linearizably, so that a new password works immediately. During an outage, falls back to a weak read,
-    /// so that the status and weak reads still work. The store refuses an old password in either case.
+    /// Runs `read` linearizably, so that a new password works immediately. During an outage, falls back to a stale read,
+    /// so that the status and stale reads still work. The store refuses an old password in either case.
     async fn read<T, Read: Future<Output = Result<T, Error>>>(
         &self,
         read: impl Fn(ReadOptions) -> Read,
@@ -331,7 +331,7 @@ impl Logins {
                 outcome => return outcome,
             }
         }
-        read(options.level(Level::Weak)).await
+        read(options.level(Level::Stale)).await
     }
 }
 

@@ -363,7 +363,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
     /// Ends the watches whose ranges the client is no longer permitted to read.
     async fn check_permissions(&mut self, ended: &mut Vec<Delivery<Encoded>>) -> Result<(), Error> {
         let access_changed = self.feed.lock().access_changed;
-        let options = ReadOptions::default().level(Level::Weak).at_least(access_changed);
+        let options = ReadOptions::default().level(Level::Stale).at_least(access_changed);
         let ids: Vec<_> = self.watches.keys().copied().collect();
         let longest = self.watches.values().map(|it| it.range.bytes()).max().unwrap_or(0);
         let count = (CHECKED_BYTES_MAX / longest.max(1)).clamp(1, OPERATIONS_MAX);

@@ -9,7 +9,7 @@ use crate::caller::EtcdCaller;
 use crate::response::{HttpResponse, json_response, text_response};
 
 /// The findings that fail even a serializable check, which needs no contact with the coordinator.
-const STOP_WEAK_READS: [Kind; 4] =
+const STOP_STALE_READS: [Kind; 4] =
     [kinds::MACHINE_DOWN, kinds::THREAD_HUNG, kinds::NODE_CATCHING_UP, kinds::SHARD_SUSPENDED];
 
 /// Returns whether `path` is a health endpoint. etcd also has a subpath of `/readyz` and `/livez` for each individual
@@ -30,7 +30,7 @@ pub(crate) async fn probe(gateway: &EtcdCaller, uri: &Uri) -> HttpResponse {
     let fails = |finding: &Finding| match finding {
         _ if path.starts_with("/livez") => fails_liveness(finding),
         _ if finding.is(&kinds::STORE_FULL) => counts_space,
-        _ if is_serializable => STOP_WEAK_READS.iter().any(|kind| finding.is(kind)),
+        _ if is_serializable => STOP_STALE_READS.iter().any(|kind| finding.is(kind)),
         _ => fails_readiness(finding),
     };
     let checked = verdict(&findings, fails);

@@ -80,7 +80,7 @@ impl EtcdCaller {
 }
 
 pub(crate) fn read_options(serializable: bool) -> ReadOptions {
-    let level = if serializable { Level::Weak } else { Level::Majority };
+    let level = if serializable { Level::Stale } else { Level::Linearizable };
     ReadOptions::default().level(level).timeout(TIMEOUT)
 }
 

@@ -4,9 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::router::command::{
-    ANSWER_BYTES_MAX, Delete, Operation, Put, Range, Txn,
-};
+use quorate_client::router::command::{ANSWER_BYTES_MAX, Delete, Operation, Put, Range, Txn};
 use quorate_client::router::{ChangeOptions, Changes, LockQueue, Place, held_condition};
 use quorate_client::{Client, Error, Key, Lease, Revision, Value};
 

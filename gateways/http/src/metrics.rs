@@ -76,7 +76,7 @@ async fn administrator(gateway: &Gateway, arrival: &Arrival) -> Option<Principal
         return None;
     }
     let caller = gateway.logins.log_in(arrival).await.ok()?;
-    let options = ReadOptions::default().level(Level::Weak).timeout(CLUSTER_TIMEOUT);
+    let options = ReadOptions::default().level(Level::Stale).timeout(CLUSTER_TIMEOUT);
     caller.check_administrator(options).await.ok().map(|()| caller.who.clone())
 }
 

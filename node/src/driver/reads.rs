@@ -65,8 +65,8 @@ impl Driver {
             return self.reader().refuse_read(call, refused);
         }
         match (read.level, self.redirect()) {
-            (Level::Weak, _) => self.reader().read(call, who, read, deadline),
-            (Level::Nearby, Some(_)) => {
+            (Level::Stale, _) => self.reader().read(call, who, read, deadline),
+            (Level::Linearizable, Some(_)) if read.nearby => {
                 self.reader().read(call, who, read, deadline);
                 self.ask_coordinator();
             }

@@ -64,7 +64,7 @@ fn a_confirmation_is_dropped_with_its_last_read() {
     let agreement = Default::default();
     let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint, agreement };
     let who = Principal::Machine;
-    let read = Read::majority(Txn::get("a"));
+    let read = Read::linearizable(Txn::get("a"));
     let waiting = crate::reader::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
     driver.waiting.reads.confirmed.push((confirmed, vec![waiting]));
     driver.take(Moment(5), Input::Tick, &mut Times::default());
@@ -141,7 +141,7 @@ fn one_turn_answers_only_so_many_watches() {
 }
 
 #[test]
-fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
+fn a_node_that_has_not_caught_up_answers_no_stale_read_and_lets_no_watch_wait() {
     let mut driver = driver();
     let mut times = Times::default();
     let members = [NodeId(1), NodeId(2)].into_iter().collect();
@@ -168,7 +168,12 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
             tenures_seen: None,
         };
         driver.take(now, Input::ApplyMore, &mut times);
-        driver.read(CallId(1), Principal::Machine, Read::weak(Txn::get("a")), now + Millis(20_000));
+        driver.read(
+            CallId(1),
+            Principal::Machine,
+            Read::stale(Txn::get("a")),
+            now + Millis(20_000),
+        );
         driver.reader().watch(CallId(10 + now.0), Principal::Machine, watch, now + Millis(20_000));
         driver.take(now, Input::Tick, &mut times);
         format!("{:?}", driver.settle(&mut times)).matches("Refused(Behind)").count()
@@ -189,5 +194,5 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
     driver.take_replica(CallId(3), ReplicaRequest::Append { append }, Moment(0));
     assert_eq!(refusals_at(&mut driver, Moment(0)), 0);
     let later = Moment(0) + Millis(1_010);
-    assert_eq!(refusals_at(&mut driver, later), 2, "both watches, but not the weak read");
+    assert_eq!(refusals_at(&mut driver, later), 2, "both watches, but not the stale read");
 }

@@ -104,7 +104,7 @@ impl Driver {
     }
 
     /// Returns whether the state needs saving. A state that has never caught up is not saved, because the observer
-    /// would serve weak reads from that incomplete state after a restart.
+    /// would serve stale reads from that incomplete state after a restart.
     fn has_unsaved_state(&self) -> bool {
         self.age().is_some() && self.store.applied() != self.checkpoints.saved
     }

@@ -47,7 +47,7 @@ const LOGGED_MAX: usize = 16;
 
 const OLDER_HISTORY: &str = "the cluster is missing changes that this observer has seen, so the \
     cluster's disks were probably rolled back; the observer keeps its data. Save it with \
-    `quorate backup --level weak`, then start the observer with an empty directory";
+    `quorate backup --level stale`, then start the observer with an empty directory";
 
 pub(super) fn unknown_state_machine_version(version: u32, known: u32) -> String {
     format!(

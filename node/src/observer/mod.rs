@@ -78,7 +78,7 @@ pub struct Driver {
     /// A point in time, and the age of the state at that time. `None` if the state has not been up to date since this
     /// process started.
     aged: Option<(Moment, Millis)>,
-    /// The state was loaded from a checkpoint, so it answers weak reads even though its age is unknown.
+    /// The state was loaded from a checkpoint, so it answers stale reads even though its age is unknown.
     was_loaded: bool,
     sources: Sources,
     following: Following,

@@ -47,7 +47,7 @@ impl Driver {
         deadline: Moment,
     ) {
         let response = match request {
-            KvRequest::Read { read, .. } if read.level != Level::Weak && self.is_cut_off() => {
+            KvRequest::Read { read, .. } if read.level != Level::Stale && self.is_cut_off() => {
                 return self.reader().refuse_read(call, Refused::CutOff);
             }
             KvRequest::Read { read, .. } => {

@@ -227,7 +227,7 @@ impl Runner {
             let command = command::Command::Txn(Txn::put("k", "v"));
             KvRequest::Change { change: Change::new(token, command), user: None }
         } else {
-            let level = if args.flag("majority") { Read::majority } else { Read::weak };
+            let level = if args.flag("majority") { Read::linearizable } else { Read::stale };
             KvRequest::Read { read: level(Txn::get("k")), user: None }
         };
         let deadline = self.now + Millis(10_000);

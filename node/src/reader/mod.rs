@@ -2,7 +2,7 @@
 //!
 //! A driver keeps the calls that wait in [`WaitingCalls`], and lends them to a [`Reader`] together with its state.
 //!
-//! * `reads`: weak reads, and reads that the coordinator confirms.
+//! * `reads`: stale reads, and reads that the coordinator confirms.
 //! * `watches`: calls that wait for changes.
 //! * `prepared`: the age of a shard's prepared transactions.
 
@@ -50,7 +50,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) me: NodeId,
     /// `None` while the state is missing or corrupt.
     pub(crate) store: Option<&'a Store>,
-    /// An upper bound on how stale the state is. Weak reads are refused if this is `None`.
+    /// An upper bound on how stale the state is. Stale reads are refused if this is `None`.
     pub(crate) age: Option<Millis>,
     /// The state is recent enough to authenticate users.
     pub(crate) has_caught_up: bool,

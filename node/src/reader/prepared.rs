@@ -47,7 +47,7 @@ impl PreparedTimes {
         self.times.get(&attempt).map_or(Millis(0), |(at, _)| now.since(*at))
     }
 
-    /// Returns how stale the keys of a weak read may be because of prepared transactions.
+    /// Returns how stale the keys of a stale read may be because of prepared transactions.
     pub(super) fn staleness(&self, now: Moment, store: &Store, read: &Txn) -> Millis {
         let of = |attempt: &AttemptId| {
             let before = self.times.get(attempt).map_or(self.freshness, |(_, before)| *before);

@@ -1,6 +1,6 @@
 //! Reads that any node or observer answers.
 //!
-//! A *weak* read is answered from the local state, as soon as that state has applied the requested revision. A *nearby*
+//! A *stale* read is answered from the local state, as soon as that state has applied the requested revision. A *nearby*
 //! read is linearizable, like a read at the coordinator: the coordinator confirms an entry and its fingerprint, and the
 //! read is answered once the local state has applied that entry with the same fingerprint. Reads that arrive in the
 //! meantime share the next confirmation.
@@ -38,8 +38,8 @@ type Group = Vec<WaitingRead>;
 /// All waiting reads, grouped by what they wait for.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// Weak reads that wait for the local state to reach their revision.
-    weak: Group,
+    /// Stale reads that wait for the local state to reach their revision.
+    stale: Group,
     /// Nearby reads that wait for the next call to the coordinator.
     nearby: Group,
     /// Nearby reads whose call to the coordinator is in flight.
@@ -56,12 +56,12 @@ impl Reads {
     fn waiting(&self) -> usize {
         let asked = self.asked.as_ref().map_or(0, |(_, waiting)| waiting.len());
         let confirmed: usize = self.confirmed.iter().map(|(_, waiting)| waiting.len()).sum();
-        self.weak.len() + self.nearby.len() + asked + confirmed
+        self.stale.len() + self.nearby.len() + asked + confirmed
     }
 }
 
 impl Reader<'_> {
-    /// Handles a weak read or a nearby read. After a nearby read, the caller must call [`ask`](Self::ask) to request
+    /// Handles a stale read or a nearby read. After a nearby read, the caller must call [`ask`](Self::ask) to request
     /// the coordinator's confirmation.
     pub(crate) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
         let waiting = WaitingRead { call, who, read, deadline };
@@ -69,8 +69,8 @@ impl Reader<'_> {
             self.refuse_read(call, refused);
         } else if self.waiting.reads.waiting() >= WAITING_MAX {
             self.refuse_read(call, Refused::Busy);
-        } else if waiting.read.level == Level::Weak {
-            self.read_weakly(waiting);
+        } else if waiting.read.level == Level::Stale {
+            self.read_stale(waiting);
         } else {
             self.waiting.reads.nearby.push(waiting);
         }
@@ -80,7 +80,7 @@ impl Reader<'_> {
         self.out.answer(call, KvResponse::Read(ReadReply::Refused(refused)));
     }
 
-    fn read_weakly(&mut self, waiting: WaitingRead) {
+    fn read_stale(&mut self, waiting: WaitingRead) {
         match self.store {
             None => self.refuse_read(waiting.call, Refused::Damaged),
             // After startup, the state comes from the last checkpoint, and may be empty.
@@ -91,11 +91,11 @@ impl Reader<'_> {
             // another shard.
             Some(store)
                 if store.revision() < waiting.read.at_least
-                    && store.admits_weakly(&waiting.read.txn).is_ok() =>
+                    && store.admits_stale(&waiting.read.txn).is_ok() =>
             {
                 // Only authenticated users are allowed to queue a read, because it can wait for a long time.
                 match store.authorize(&waiting.who, Action::Inquire) {
-                    Ok(()) => self.waiting.reads.weak.push(waiting),
+                    Ok(()) => self.waiting.reads.stale.push(waiting),
                     Err(denial) => self.refuse_read(waiting.call, denial.into()),
                 }
             }
@@ -112,7 +112,7 @@ impl Reader<'_> {
         }
         let reply = match self.waiting.shares.read(store, who, (&read.txn, read.level), self.now) {
             Ok(answer) => {
-                let age = if read.level == Level::Weak { self.age } else { None };
+                let age = if read.level == Level::Stale { self.age } else { None };
                 let prepared = &self.waiting.prepared;
                 let heard_ms_ago =
                     age.map(|age| age.max(prepared.staleness(self.now, store, &read.txn)).0);
@@ -198,7 +198,7 @@ impl Reader<'_> {
     pub(super) fn wake_reads(&mut self) {
         let revision = self.store.map_or(Revision(u64::MAX), Store::revision);
         let is_due = |waiting: &mut WaitingRead| waiting.read.at_least <= revision;
-        for waiting in self.waiting.reads.weak.extract_if(.., is_due).collect::<Vec<_>>() {
+        for waiting in self.waiting.reads.stale.extract_if(.., is_due).collect::<Vec<_>>() {
             self.answer_read(&waiting, Agreement::default());
         }
         self.answer_confirmed();
@@ -210,7 +210,7 @@ impl Reader<'_> {
         let reads = &mut self.waiting.reads;
         let mut late = Vec::new();
         let confirmed = reads.confirmed.iter_mut().map(|(_, waiting)| waiting);
-        for waiting in confirmed.chain([&mut reads.weak, &mut reads.nearby]) {
+        for waiting in confirmed.chain([&mut reads.stale, &mut reads.nearby]) {
             late.extend(waiting.extract_if(.., |it| now >= it.deadline).map(|it| it.call));
         }
         // Drop empty groups, because every confirmation adds a group while the local state lags.

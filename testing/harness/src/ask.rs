@@ -41,8 +41,8 @@ pub async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, String> 
 }
 
 /// The value in a node's own state, which may be stale.
-pub async fn weak(address: &str, key: &str) -> Result<Option<Value>, String> {
-    match read(address, key, Level::Weak, CALL_TIMEOUT).await? {
+pub async fn stale(address: &str, key: &str) -> Result<Option<Value>, String> {
+    match read(address, key, Level::Stale, CALL_TIMEOUT).await? {
         ReadReply::Served { answer: Answer::Txn(outcome), .. } => {
             Ok(outcome.item().map(|item| item.value.clone()))
         }
@@ -57,7 +57,7 @@ pub async fn read(
     level: Level,
     timeout: Duration,
 ) -> Result<ReadReply, String> {
-    let read = Read { level, ..Read::majority(Txn::get(key)) };
+    let read = Read { level, ..Read::linearizable(Txn::get(key)) };
     match store(address, KvRequest::Read { read, user: None }, timeout).await? {
         KvResponse::Read(reply) => Ok(reply),
         other => Err(format!("{other:?}")),

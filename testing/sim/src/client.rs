@@ -65,7 +65,7 @@ struct Pending {
     /// The last token that was sent.
     token: Option<Token>,
     /// The failures that nodes returned for a read, each with the node's applied entry. They are recorded because the
-    /// final error does not identify an entry, and a weak read chooses among several responses.
+    /// final error does not identify an entry, and a stale read chooses among several responses.
     failed_at: Vec<(Answer, EntryId)>,
 }
 
@@ -254,7 +254,7 @@ impl Client {
                 Request::Change { command, pace, user: None, delivery }
             }
             Task::Read(read) => {
-                let route = match read.level == Level::Majority && env.rng.percent(85) {
+                let route = match !read.nearby && env.rng.percent(85) {
                     true => Route::Coordinator,
                     false => self.route_to_a_node(50, env),
                 };
@@ -292,7 +292,7 @@ impl Client {
             // Read as a machine, because no user may read everything.
             self.actor = Actor::Machine;
             let is_due = is_first_lane && self.reads_everything;
-            return is_due.then(|| Task::Read(Read::majority(everything())));
+            return is_due.then(|| Task::Read(Read::linearizable(everything())));
         }
         let rng = &mut *env.rng;
         let has_watched = is_first_lane && std::mem::take(&mut self.has_watched);
@@ -344,15 +344,13 @@ impl Client {
         get.reverse = rng.percent(20);
         get.count = rng.percent(20);
         let txn = Txn::of([Operation::Get(get)]);
-        let level = match rng.below(100) {
-            0..25 => Level::Weak,
-            25..50 => Level::Nearby,
-            _ => Level::Majority,
-        };
-        let continues = level == Level::Weak && rng.percent(50);
+        let choice = rng.below(100);
+        let level = if choice < 25 { Level::Stale } else { Level::Linearizable };
+        let continues = level == Level::Stale && rng.percent(50);
         Read {
             txn,
             level,
+            nearby: choice < 50,
             at_least: if continues { self.revision } else { Revision(0) },
             shard: None,
         }
@@ -620,7 +618,7 @@ fn next_delivery(
 
 fn check_read(pending: &Pending, read: &Read, applied: EntryId, answer: Answer, env: &mut Env<'_>) {
     env.figures.reads += 1;
-    if read.level != Level::Weak {
+    if read.level != Level::Stale {
         env.checks.order.read_at(Span { begun: pending.begun, ended: env.stamp }, applied);
     }
     env.checks.permissions.read(pending.author.who.clone(), &read.txn, applied.index);

@@ -47,7 +47,7 @@ fn count(store: &Store, prefix: &str) -> Option<u64> {
         None => vec![Range::all()],
     };
     let gets: Vec<_> = owned.into_iter().map(|range| Operation::Get(Get::of(range))).collect();
-    let Answer::Txn(found) = store.read_weakly(&Txn::of(gets)) else { return None };
+    let Answer::Txn(found) = store.read_stale(&Txn::of(gets)) else { return None };
     let items = found.results.iter().flat_map(|result| match result {
         OperationResult::Get(got) => &got.items[..],
         _ => &[],

@@ -53,7 +53,7 @@ fn a_few_seeds_run_without_a_violation() {
         assert!(seen(event) > 200, "{event}: {figures}");
     }
     for answer in
-        ["weak read at", "majority read at", "watch at", "change through", "keepalive through"]
+        ["stale read at", "majority read at", "watch at", "change through", "keepalive through"]
     {
         assert!(seen(&format!("{answer} an observer")) > 100, "{answer}: {figures}");
     }

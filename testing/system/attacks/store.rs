@@ -85,7 +85,7 @@ async fn unauthenticated_bodies(target: Target) -> Outcome<()> {
 
 async fn waiting_reads(target: Target) -> Outcome<()> {
     let known = KnownCluster::with_credentials(target.alice);
-    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
+    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::stale(Txn::get("app/k")) };
     let wait = async |_| {
         let link = Link::<KvRequest, KvResponse>::new(&target.node, Service::Kv, known.clone());
         let request = || KvRequest::Read { read: read.clone(), user: None };

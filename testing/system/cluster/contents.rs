@@ -19,7 +19,7 @@ pub(crate) async fn all_have(cluster: &Cluster, contents: &BTreeMap<String, Opti
     }
 }
 
-/// Waits until this node has these contents, according to weak reads.
+/// Waits until this node has these contents, according to stale reads.
 pub(crate) async fn node_has(
     cluster: &Cluster,
     node: NodeId,
@@ -27,7 +27,7 @@ pub(crate) async fn node_has(
 ) {
     for (key, value) in contents {
         until(&format!("{node} has {value:?} at {key}"), async || {
-            let held = ask::weak(cluster.address(node), key).await?;
+            let held = ask::stale(cluster.address(node), key).await?;
             if held == *value { Ok(()) } else { Err(format!("it has {held:?}")) }
         })
         .await;

@@ -138,7 +138,7 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
         });
         let late_read = tokio::task::spawn_local({
             let address = address.clone();
-            async move { ask::read(&address, "watched", Level::Majority, SHORT_TIMEOUT).await }
+            async move { ask::read(&address, "watched", Level::Linearizable, SHORT_TIMEOUT).await }
         });
         until("there is another coordinator", async || {
             let now = cluster.coordinator().await;
@@ -177,13 +177,13 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
 }
 
 #[test]
-fn a_coordinator_that_hears_no_majority_says_how_old_its_weak_reads_may_be() {
+fn a_coordinator_that_hears_no_majority_says_how_old_its_stale_reads_may_be() {
     block_on(async {
         let cluster = Cluster::start(3).await;
         cluster.client().await.write("k", "v").await.unwrap();
         let coordinator = cluster.coordinator().await;
         let address = cluster.address(coordinator);
-        let age = async || match ask::read(address, "k", Level::Weak, SHORT_TIMEOUT).await? {
+        let age = async || match ask::read(address, "k", Level::Stale, SHORT_TIMEOUT).await? {
             ReadReply::Served { by, heard_ms_ago, .. } if by == coordinator => {
                 heard_ms_ago.ok_or_else(|| "it never had a majority".to_owned())
             }

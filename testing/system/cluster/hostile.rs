@@ -217,7 +217,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         let client = cluster.client().await;
         client.write("large", Value::from(vec![b'x'; VALUE_BYTES])).await.unwrap();
         let read = |key: &str, level| KvRequest::Read {
-            read: Read { level, ..Read::majority(Txn::get(key)) },
+            read: Read { level, ..Read::linearizable(Txn::get(key)) },
             user: None,
         };
         let load = Load::start(client, DEFAULT_TIMEOUT);
@@ -235,9 +235,9 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         let acknowledged = load.acknowledged();
         let status = KvRequest::Status {};
         let settings = RegistryRequest::Settings {};
-        let majority = read("large", Level::Majority);
-        let weak = read("large", Level::Weak);
-        let small = read("small", Level::Majority);
+        let majority = read("large", Level::Linearizable);
+        let stale = read("large", Level::Stale);
+        let small = read("small", Level::Linearizable);
         tokio::join!(
             attack.begin(server, Service::OF_SERVER),
             attack.begin(coordinator, Service::OF_NODE),
@@ -253,8 +253,8 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
             attack.endless_deadlines(follower, Service::Kv, &status),
             attack.never_reads(server, Service::Registry, &settings),
             attack.never_reads(coordinator, Service::Kv, &majority),
-            attack.never_reads(coordinator, Service::Kv, &weak),
-            attack.never_reads(follower, Service::Kv, &weak),
+            attack.never_reads(coordinator, Service::Kv, &stale),
+            attack.never_reads(follower, Service::Kv, &stale),
         );
         assert_eq!(attack.answered.get(), 3 * ENDLESS);
         for address in [server, coordinator, follower] {
@@ -291,7 +291,7 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
         for n in 0..KEYS {
             client.write(format!("large-{n}"), value(n)).await.unwrap();
         }
-        for level in [Level::Majority, Level::Weak] {
+        for level in [Level::Linearizable, Level::Stale] {
             let reads = (0..READS).map(|n| {
                 let client = client.clone();
                 let options = ReadOptions::default().level(level);
@@ -352,12 +352,17 @@ fn costly_requests_stop_no_heartbeat() {
         assert_eq!(first + listing.all().await.unwrap().len(), KEYS);
 
         // Many concurrent reads are served as far as their timeout permits.
-        for level in [Level::Majority, Level::Nearby, Level::Weak] {
+        for (level, nearby) in
+            [(Level::Linearizable, false), (Level::Linearizable, true), (Level::Stale, true)]
+        {
             let mut reads = JoinSet::new();
             for _ in 0..500 {
                 let client = client.clone();
                 let txn = Txn { compares: hashes_everything(2), ..Txn::get("small") };
-                let options = ReadOptions::default().level(level).timeout(Duration::from_secs(2));
+                let options = ReadOptions::default()
+                    .level(level)
+                    .nearby(nearby)
+                    .timeout(Duration::from_secs(2));
                 reads.spawn_local(async move { client.router().query(txn, options).await });
             }
             assert!(reads.join_all().await.iter().any(Result::is_ok), "no {level:?} read succeeds");

@@ -423,12 +423,12 @@ impl Cluster {
         }
     }
 
-    /// Waits until every node has these contents, according to weak reads.
+    /// Waits until every node has these contents, according to stale reads.
     pub(crate) async fn all_have(&self, contents: &BTreeMap<String, Option<Value>>) {
         for host in self.nodes() {
             for (key, value) in contents {
                 within(HEAL_TIMEOUT, &format!("{host:?} has the value of {key}"), async || {
-                    let held = ask::weak(&self.address(host), key).await?;
+                    let held = ask::stale(&self.address(host), key).await?;
                     if held == *value { Ok(()) } else { Err("it does not".to_owned()) }
                 })
                 .await;

@@ -74,7 +74,7 @@ scenarios! {
     USUAL: tunnels::the_promise_of_short_pauses_holds_behind_one_forwarded_port,
     USUAL: tunnels::the_promise_of_short_pauses_holds_without_a_route_to_the_coordinator,
     USUAL: mqtt::the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition,
-    BY_PROXY: observers::weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one,
+    BY_PROXY: observers::stale_reads_stay_fast_behind_a_slow_link_and_a_cut_one,
     USUAL: mqtt::devices_lose_nothing_through_fifty_faults,
     USUAL: scenarios::any_one_process_may_be_killed,
     USUAL: scenarios::all_processes_may_be_killed_at_once,

@@ -40,17 +40,17 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// Waits until a weak read has this value, and an age in this range. Returns the age.
+/// Waits until a stale read has this value, and an age in this range. Returns the age.
 async fn wait_for(client: &Client, value: &str, age_ms: impl std::ops::RangeBounds<u64>) -> u64 {
     within(HEAL_TIMEOUT, &format!("the observer has '{value}'"), async || {
-        let found = read(client, Level::Weak).await;
+        let found = read(client, Level::Stale).await;
         let age = found.heard_ms_ago.filter(|age| age_ms.contains(age));
         age.filter(|_| found.value() == Some(&value.into())).ok_or_else(|| format!("{found:?}"))
     })
     .await
 }
 
-pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene: &mut Scene) {
+pub(crate) async fn stale_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene: &mut Scene) {
     let cluster = &scene.cluster;
     let network = &scene.cluster.network;
     let set_links = |host: Host, faults: Faults| {
@@ -80,15 +80,15 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene:
     let mut far_times = Vec::new();
     let mut majority_times = Vec::new();
     for _ in 0..READS {
-        near_times.push(timed_read(&near, Level::Weak).await);
-        far_times.push(timed_read(&far, Level::Weak).await);
+        near_times.push(timed_read(&near, Level::Stale).await);
+        far_times.push(timed_read(&far, Level::Stale).await);
     }
     for _ in 0..3 {
-        majority_times.push(timed_read(&far, Level::Majority).await);
+        majority_times.push(timed_read(&far, Level::Linearizable).await);
     }
     let [near_time, far_time, majority_time] = [near_times, far_times, majority_times].map(median);
     eprintln!(
-        "  median weak read: {near_time:.2?} near, {far_time:.2?} far, where it is {age} ms old and \
+        "  median stale read: {near_time:.2?} near, {far_time:.2?} far, where it is {age} ms old and \
          a majority read takes {majority_time:.0?}"
     );
     assert!(majority_time >= 2 * DELAY, "the link is not slow");
@@ -102,7 +102,7 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene:
     }
     let mut cut_times = Vec::new();
     for _ in 0..READS {
-        cut_times.push(timed_read(&far, Level::Weak).await);
+        cut_times.push(timed_read(&far, Level::Stale).await);
     }
     let cut_time = median(cut_times);
     assert!(cut_time < DELAY / 2);
@@ -119,5 +119,5 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene:
     eprintln!(
         "  cut off: {cut_time:.2?}, with ages of {ages:?} ms; current {took:.1?} after the repair"
     );
-    assert_eq!(read(&far, Level::Majority).await.value(), Some(&"cut".into()));
+    assert_eq!(read(&far, Level::Linearizable).await.value(), Some(&"cut".into()));
 }

@@ -143,11 +143,11 @@ async fn spawn_all(addresses: &[String], progress: &Arc<Mutex<Progress>>) -> Joi
     let writer = client().await;
     let first = writer.write(COUNTER, "0").await.unwrap();
     users.spawn_local(write(writer, reporter("write", 0)));
-    users.spawn_local(read(client().await, Level::Majority, reporter("read", 0)));
+    users.spawn_local(read(client().await, Level::Linearizable, false, reporter("read", 0)));
     let holder = Rc::default();
     for n in 0..CLIENTS {
-        users.spawn_local(read(client().await, Level::Nearby, reporter("nearby", n)));
-        users.spawn_local(read(client().await, Level::Weak, reporter("weak", n)));
+        users.spawn_local(read(client().await, Level::Linearizable, true, reporter("nearby", n)));
+        users.spawn_local(read(client().await, Level::Stale, true, reporter("stale", n)));
         users.spawn_local(watch(client().await, first, reporter("watch", n)));
         // All lock users share one reporter, so that the measured pause is the time between consecutive lock holders.
         users.spawn_local(lock(client().await, Rc::clone(&holder), reporter("lock", 0)));
@@ -168,21 +168,21 @@ async fn write(client: Client, reporter: Reporter) {
     }
 }
 
-/// Reads the counter in a loop. Only a new value counts as progress, because a node that was cut off still serves weak
+/// Reads the counter in a loop. Only a new value counts as progress, because a node that was cut off still serves stale
 /// reads.
-async fn read(client: Client, level: Level, reporter: Reporter) {
+async fn read(client: Client, level: Level, nearby: bool, reporter: Reporter) {
     let mut newest = 0;
     loop {
         let reading = client
             .router()
-            .query(Txn::get(COUNTER), ReadOptions::default().level(level))
+            .query(Txn::get(COUNTER), ReadOptions::default().level(level).nearby(nearby))
             .await
             .unwrap();
         // At the very beginning, a node may not have the key yet.
         let count = reading.value().map(number);
-        assert!(count.is_some() || (level == Level::Weak && newest == 0), "the key is missing");
+        assert!(count.is_some() || (level == Level::Stale && newest == 0), "the key is missing");
         let count = count.unwrap_or(0);
-        assert!(count >= newest || level == Level::Weak, "{count} was read after {newest}");
+        assert!(count >= newest || level == Level::Stale, "{count} was read after {newest}");
         if count > newest {
             newest = count;
             reporter.progressed();

@@ -39,10 +39,10 @@ fn a_bench_reports_its_results_and_leaves_other_keys_alone() {
         assert!(json["requests"][kind]["answered"].as_u64().unwrap() > 0, "{json}");
     }
 
-    let open = ["--workload", "zipf", "--level", "weak", "--connections", "1", "--rate", "50"];
+    let open = ["--workload", "zipf", "--level", "stale", "--connections", "1", "--rate", "50"];
     let output = run(&cluster, &[&short[..], &open].concat());
     assert_eq!(output.status.code(), Some(0), "{}{}", stdout(&output), stderr(&output));
-    for said in ["scheduled start", "1 connection, level Weak", "--clean"] {
+    for said in ["scheduled start", "1 connection, level Stale", "--clean"] {
         assert!(stdout(&output).contains(said), "{said}: {}", stdout(&output));
     }
     let output = run(&cluster, &["--clean"]);

@@ -34,7 +34,7 @@ fn usage_errors_exit_with_2() {
         (&["open"], "unrecognized"),
         (&["read"], "<KEY>"),
         (&["write", "k"], "<VALUE>"),
-        (&["read", "k", "--level", "strict"], "majority, nearby, weak"),
+        (&["read", "k", "--level", "strict"], "linearizable, stale"),
         (&["read", "k", "--timeout", "soon"], "500ms"),
         (&["read", "k", "--timeout", "0"], "--timeout"),
         (&["read", "k", "--server", "http://h"], "HOST:PORT"),

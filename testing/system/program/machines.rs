@@ -285,7 +285,7 @@ fn a_full_store_says_so_and_takes_writes_again_after_a_delete() {
 }
 
 #[test]
-fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
+fn an_upgrade_is_finished_with_all_machines_and_a_stale_backup_needs_only_one() {
     let mut fleet = Fleet::founded(3);
     let finished = fleet.run(&["upgrade", "finish"]);
     let said = stderr(&finished);
@@ -302,16 +302,16 @@ fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     fleet.kill((last + 2) % 3);
     wait_until("there is no majority", || {
         let failed = fleet.run(&["backup", "all", "--timeout", "500ms"]);
-        failed.status.code() == Some(5) && stderr(&failed).contains("--level weak")
+        failed.status.code() == Some(5) && stderr(&failed).contains("--level stale")
     });
-    let saved = fleet.run(&["backup", "weak", "--level", "weak"]);
+    let saved = fleet.run(&["backup", "stale", "--level", "stale"]);
     assert!(saved.status.success(), "{}", stderr(&saved));
     // The registry leader may still answer for a moment.
     wait_until("the backup warns that it lacks the revocations", || {
-        let saved = fleet.run(&["backup", "later", "--level", "weak", "--force"]);
+        let saved = fleet.run(&["backup", "later", "--level", "stale", "--force"]);
         stderr(&saved).contains("no certificate revocations")
     });
-    assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 key "));
+    assert!(fleet.run_ok(&["verify", "stale"]).starts_with("complete: 1 key "));
 }
 
 #[test]

@@ -83,10 +83,10 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     let below = dir.join("src/deep");
     std::fs::create_dir_all(&below).unwrap();
     assert_eq!(run_ok(&below, &["read", "k", "--raw"]), "two\nlines");
-    let weak = quorate(dir, &["get", "k", "--level", "weak", "-v"]).output().unwrap();
-    assert!(stderr(&weak).contains("no other node was asked"), "{}", stderr(&weak));
-    for level in ["majority", "nearby"] {
-        let read = quorate(dir, &["read", "k", "--level", level, "-v"]).output().unwrap();
+    let stale = quorate(dir, &["get", "k", "--level", "stale", "-v"]).output().unwrap();
+    assert!(stderr(&stale).contains("no other node was asked"), "{}", stderr(&stale));
+    for routing in ["--level=linearizable", "--nearby"] {
+        let read = quorate(dir, &["read", "k", routing, "-v"]).output().unwrap();
         let has = |count| stderr(&read).contains(&format!(" agreed ({count} of 3 members)"));
         assert!(has(2) || has(3), "{}", stderr(&read));
     }

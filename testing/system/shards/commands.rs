@@ -192,8 +192,12 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
     assert!(head["revision"].is_null() && head["revisions"]["2"].is_u64(), "{head}");
     let verified = cluster.run_ok(&["verify", &file]);
     assert_eq!(verified, "complete: 700 keys as of a snapshot across 2 shards\n");
-    let weak = cluster.run(&["backup", "-", "--level", "weak"]);
-    assert!(stderr(&weak).contains("only part of a cross-shard transaction"), "{}", stderr(&weak));
+    let stale = cluster.run(&["backup", "-", "--level", "stale"]);
+    assert!(
+        stderr(&stale).contains("only part of a cross-shard transaction"),
+        "{}",
+        stderr(&stale)
+    );
 
     for shards in [1, 3] {
         let new = Cluster::start(shards, 1);

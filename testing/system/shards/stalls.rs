@@ -132,13 +132,13 @@ fn a_cut_link_between_shards_is_reported_and_locks_nothing_more() {
 }
 
 #[test]
-fn a_weak_read_is_as_old_as_a_prepared_write_of_its_key() {
+fn a_stale_read_is_as_old_as_a_prepared_write_of_its_key() {
     let cluster = two_shards();
     ok(&cluster, "write b/k old");
     cluster.fleet(1).signal(0, Signal::STOP);
     cluster.block_on(prepare(cluster.operator.shard(2), 1, Txn::put("b/k", "new"))).unwrap();
     let read = |line: &str| {
-        run(&cluster, &format!("read {line} --level weak --server {}", addresses(&cluster, 2)))
+        run(&cluster, &format!("read {line} --level stale --server {}", addresses(&cluster, 2)))
     };
     wait_until("the value counts as too old", || {
         stderr(&read("b/k --max-age 2s")).contains("the read allows at most")

@@ -58,7 +58,7 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
                 let written = as_user(&format!("write {key} {round}"), "open sesame");
                 assert!(written.status.success(), "{written:?}");
                 assert_eq!(as_root(&format!("read {key}")).trim(), round.to_string());
-                as_root(&format!("read {key} --level weak"));
+                as_root(&format!("read {key} --level stale"));
             }
             assert!(stderr(&as_user("read app/2/k", "wrong")).contains("wrong user or password"));
             assert_eq!(as_user("write secret 1", "open sesame").status.code(), Some(3));

@@ -91,7 +91,7 @@ fn a_read_via_an_address_is_answered_there_or_not_at_all() {
     for (address, name) in &places {
         let answered = format!("{name} answered");
         expect(&fleet.run(&["read", "k", "-v", "--via", address]), 0, &answered);
-        expect(&fleet.run(&["list", "-v", "--level", "weak", "--via", address]), 0, &answered);
+        expect(&fleet.run(&["list", "-v", "--level", "stale", "--via", address]), 0, &answered);
     }
 
     let gone = (fleet.coordinator() + 1) % 3;
@@ -131,10 +131,10 @@ fn max_age_refuses_an_old_read_and_one_of_unknown_age() {
         run_script(fleet.dir(), &[&["shell", "--server", &observer.address], flags].concat(), line)
     };
     expect(&shell(&[], "read k --max-age 1h"), 5, unknown);
-    expect(&shell(&["--max-age", "1h"], "read k --level weak"), 5, unknown);
-    let weak = observer.run(&["read", "k", "--level", "weak", "-v", "--json"]);
-    expect(&weak, 0, unknown);
-    assert_eq!(json(&weak).get("age_ms"), Some(&Json::Null));
+    expect(&shell(&["--max-age", "1h"], "read k --level stale"), 5, unknown);
+    let stale = observer.run(&["read", "k", "--level", "stale", "-v", "--json"]);
+    expect(&stale, 0, unknown);
+    assert_eq!(json(&stale).get("age_ms"), Some(&Json::Null));
     expect(&observer.run(&["status"]), 5, "unknown");
 }
 
@@ -234,13 +234,13 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     fleet.kill(0);
     // The backup skips the lock's key, because only a coordinator knows its remaining TTL.
     expect(
-        &observer.run(&["backup", "weak.jsonl", "--level", "weak"]),
+        &observer.run(&["backup", "stale.jsonl", "--level", "stale"]),
         0,
         "skipped 1 key with a TTL",
     );
-    let weak = std::fs::read_to_string(fleet.dir().join("weak.jsonl")).unwrap();
+    let stale = std::fs::read_to_string(fleet.dir().join("stale.jsonl")).unwrap();
     let is_lasting = |line: &&str| !line.contains("ttl_ms") && !line.contains("crc32c");
-    assert!(weak.lines().skip(1).filter(is_lasting).eq(wanted.lines().skip(1).filter(is_lasting)));
+    assert!(stale.lines().skip(1).filter(is_lasting).eq(wanted.lines().skip(1).filter(is_lasting)));
 
     observer.stop();
     let dir = fleet.dir();

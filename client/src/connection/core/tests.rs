@@ -213,7 +213,7 @@ fn a_node_that_is_behind_is_suspected_as_a_relay_once_and_before_the_next_call()
 #[test]
 fn a_node_with_stale_data_is_suspected_as_a_relay_but_not_by_every_read() {
     let (mut shell, _) = Shell::connected();
-    // Returns the number of suspicions during one weak read that finds every node stale.
+    // Returns the number of suspicions during one stale read that finds every node stale.
     let mut read = || {
         let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
         shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });

@@ -1,4 +1,4 @@
-//! Sends a message that any node can answer: a weak read, a nearby read or a watch.
+//! Sends a message that any node can answer: a stale read, a nearby read or a watch.
 //!
 //! A client keeps using one node for as long as that node responds. It moves to the next node if the current one is
 //! unresponsive, refuses the request, or has a stale state. A *pass* tries each node once. If all responses in a pass
@@ -14,7 +14,7 @@ use super::message::{Effect, Failure};
 use super::preferences::Candidate;
 use crate::error::Error;
 
-/// The maximum age of the state behind a weak read. If a node's state might be older, the client tries the other nodes.
+/// The maximum age of the state behind a stale read. If a node's state might be older, the client tries the other nodes.
 const AGE_MAX: Millis = Millis(1_000);
 
 #[derive(Debug)]
@@ -173,7 +173,7 @@ impl ToAnyNode {
     }
 }
 
-/// Returns an upper bound on the age of the state behind a response. The age is zero except for weak reads.
+/// Returns an upper bound on the age of the state behind a response. The age is zero except for stale reads.
 fn age(response: &KvResponse) -> Millis {
     match response {
         KvResponse::Read(ReadReply::Served { heard_ms_ago, .. }) => {

@@ -48,7 +48,8 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
     let writing = first(&mut split.parts.iter().filter(|(_, part)| !part.is_read()));
     let deciding_shard = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
     // Lock nothing before the deciding shard has answered. If it is down, the locks would remain until it is back.
-    let start_index = shards.read(deciding_shard, Txn::default(), Level::Majority).await?.applied;
+    let start_index =
+        shards.read(deciding_shard, Txn::default(), Level::Linearizable).await?.applied;
     let attempt = Attempt { id: shards.new_attempt(), deciding_shard, start_index };
     let others: Vec<_> =
         split.parts.keys().copied().filter(|shard| *shard != deciding_shard).collect();

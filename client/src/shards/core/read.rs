@@ -42,7 +42,7 @@ const PAUSE_MIN: Millis = Millis(200);
 /// rounds, and some slack.
 const PAUSE_ROUND_TRIPS: u64 = 8;
 
-/// Runs a read-only transaction. A weak read of several shards may see each shard at a different moment.
+/// Runs a read-only transaction. A stale read of several shards may see each shard at a different moment.
 ///
 /// # Errors
 /// See [`Error`].
@@ -126,7 +126,7 @@ async fn read_until_quiet(
             }
         };
         changed += 1;
-        if changed == 1 && level != Level::Weak {
+        if changed == 1 && level != Level::Stale {
             // Prefer another shard, because the client's own addresses may be those of an observer.
             let other = asked.iter().find(|shard| **shard != shards.local()).unwrap_or(&asked[0]);
             if let Some(found) = shards.delegate(*other, txn).await {
@@ -219,7 +219,7 @@ async fn read_twice(
             .compares
             .iter()
             .all(|it| matches!(it.target, Target::Unchanged(after) if after != ANY));
-    if level != Level::Weak
+    if level != Level::Stale
         && !is_check
         && read_all(shards, &checks, level).await?.values().any(|it| !it.result.succeeded)
     {

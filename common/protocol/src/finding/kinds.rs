@@ -18,7 +18,7 @@ crate::kinds! {
         "The node or observer has no contact with an active coordinator, so its data may be stale.",
         "if the cluster is available, check this machine's network and its log";
     OBSERVER_CANNOT_FORWARD = "observer_cannot_forward", Unready, Machine,
-        "The observer follows a node, but cannot reach the coordinator. It serves only weak reads and watches.",
+        "The observer follows a node, but cannot reach the coordinator. It serves only stale reads and watches.",
         "allow the observer to connect to the port of every node, because any node can become the coordinator";
     DISK_SLOW = "disk_slow", Advice, Machine,
         "More than 1 % of the recent log writes took longer than a quarter of `suspect_after`.",
@@ -137,7 +137,7 @@ crate::kinds! {
         "start the observer, or check its network; if it was shut down permanently, the cluster forgets it within \
          ten minutes";
     OBSERVER_BEHIND = "observer_behind", Warning, Cluster,
-        "An observer reports that its data is stale. It continues to serve weak reads.",
+        "An observer reports that its data is stale. It continues to serve stale reads.",
         "check the observer's log, and its connection to the ports of the nodes";
     OBSERVER_NOT_FOLLOWING = "observer_not_following", Unavailable, Cluster,
         "Only observers answer, and none of them is following its cluster.",

@@ -35,7 +35,7 @@ use crate::view::{Directory, Members, NODES_MAX};
 /// machine.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Kv {
-    /// Reads keys, on any node. For a majority read, the node calls the coordinator.
+    /// Reads keys, on any node. For a linearizable read, the node calls the coordinator.
     async fn read(read: Read, user: Option<Principal>) -> ReadReply;
     /// Changes the state. Coordinator only.
     async fn change(change: Change, user: Option<Principal>) -> ChangeReply;
@@ -89,14 +89,11 @@ pub trait Kv {
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Level {
-    /// Linearizable, and confirmed by a majority.
+    /// Includes every acknowledged write. A majority confirms the state that answers.
     #[default]
-    Majority,
-    /// Linearizable like `Majority`, but any node responds from its own state after the coordinator has confirmed that
-    /// state. Read throughput therefore grows with the number of nodes.
-    Nearby,
+    Linearizable,
     /// Committed but possibly stale. Any node answers at once.
-    Weak,
+    Stale,
 }
 
 /// A read.
@@ -105,6 +102,9 @@ pub struct Read {
     /// The transaction to run. It must not contain writes.
     pub txn: Txn,
     pub level: Level,
+    /// Lets any node answer a linearizable read from its own state, once the coordinator has confirmed that state.
+    /// Otherwise, other nodes refer the client to the coordinator.
+    pub nearby: bool,
     /// The revision that the node must have applied before it answers; zero for any.
     pub at_least: Revision,
     /// The shard that the read is meant for, if the client knows that the cluster is a shard.
@@ -114,17 +114,18 @@ pub struct Read {
 impl Read {
     /// A linearizable read.
     #[must_use]
-    pub fn majority(txn: Txn) -> Self {
-        Self { txn, level: Level::Majority, at_least: Revision(0), shard: None }
+    pub fn linearizable(txn: Txn) -> Self {
+        Self { txn, level: Level::Linearizable, nearby: false, at_least: Revision(0), shard: None }
     }
 
     /// A read of one node's current state.
     #[must_use]
-    pub fn weak(txn: Txn) -> Self {
-        Self { level: Level::Weak, ..Self::majority(txn) }
+    pub fn stale(txn: Txn) -> Self {
+        Self { level: Level::Stale, ..Self::linearizable(txn) }
     }
 
-    /// Returns a validation error if the read is invalid regardless of the state.
+    /// Returns a validation error if the read is invalid. Every node uses only this check. The limits on keys apply to
+    /// changes, so a key that is too long is simply not found.
     #[must_use]
     pub fn validation_error(&self) -> Option<Refused> {
         let changes = (!self.txn.is_read())
@@ -143,10 +144,10 @@ pub enum ReadReply {
         applied: EntryId,
         /// The answering node.
         by: NodeId,
-        /// For a weak read, the time since the node last knew that it had all committed entries. May be
+        /// For a stale read, the time since the node last knew that it had all committed entries. May be
         /// [`AGE_UNKNOWN`].
         heard_ms_ago: Option<u64>,
-        /// The members that confirmed the read. Empty for a weak read.
+        /// The members that confirmed the read. Empty for a stale read.
         agreement: Agreement,
     },
     Refused(Refused),
@@ -164,7 +165,7 @@ pub struct ShardsRead {
     pub cut: Vec<(Range, ShardId, Revision)>,
 }
 
-/// The age that an observer reports for a weak read if it has started from its checkpoint and has not caught up yet.
+/// The age that an observer reports for a stale read if it has started from its checkpoint and has not caught up yet.
 pub const AGE_UNKNOWN: Millis = Millis(u64::MAX);
 
 /// The members that took part in confirming a read. A read waits only for a majority, so slower members appear in
@@ -437,7 +438,7 @@ pub enum Refused {
     #[error("this node has no contact with a coordinator, or is still catching up")]
     Behind,
     /// This observer has no answer from the coordinator. Try again.
-    #[error("this observer cannot reach the coordinator; reads with --level weak still work")]
+    #[error("this observer cannot reach the coordinator; reads with --level stale still work")]
     CutOff,
     /// A value is longer than `value_bytes_max`, or does not match `value_pattern`; retrying does not help.
     #[error("{why}")]

@@ -96,11 +96,11 @@ impl Store {
         }
     }
 
-    /// Checks that a weak read may run now. A weak read may be stale anyway, so it ignores locks.
+    /// Checks that a stale read may run now. It may miss recent writes anyway, so it ignores locks.
     ///
     /// # Errors
     /// Fails if this shard cannot serve the keys, for example with `Moved`.
-    pub fn admits_weakly(&self, txn: &Txn) -> Result<(), CommandError> {
+    pub fn admits_stale(&self, txn: &Txn) -> Result<(), CommandError> {
         self.shard.as_ref().map_or(Ok(()), |shard| shard.owns_all(txn))
     }
 

@@ -14,7 +14,7 @@
 //! relocate SHARD ADDRESS EPOCH          reports a shard's new address
 //! remind                                sends this shard's map and users to the first shard
 //! wipe                                  deletes all data of the shard
-//! peek KEYS                             a weak read
+//! peek KEYS                             a stale read
 //! shard, sites, tenures KEYS            prints the shard's status, the addresses in its map, or the tenures of these keys
 //! ```
 
@@ -237,7 +237,7 @@ impl goldenscript::Runner for Runner {
                 let get = Get::of(range(args.word().ok_or("no keys")?));
                 format!(
                     "{}\n",
-                    print::answer(&self.at(me).store.read_weakly(&Txn::of([Operation::Get(get)])))
+                    print::answer(&self.at(me).store.read_stale(&Txn::of([Operation::Get(get)])))
                 )
             }
             ("tenures", _) => {

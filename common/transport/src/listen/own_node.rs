@@ -91,7 +91,7 @@ pub struct Standing {
     pub view: Option<View>,
     pub nodes: Directory,
     pub settings: Settings,
-    /// Whether the node has caught up at least once since it started. If so, it answers weak reads.
+    /// Whether the node has caught up at least once since it started. If so, it answers stale reads.
     pub has_caught_up: bool,
     /// Whether the node follows a coordinator that has a majority, and has a recent state.
     pub is_current: bool,

@@ -341,7 +341,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let a = recorder(dir.path(), "a");
         let (mut dialer, mut acceptor) = ends(None, Some(&a));
-        let read = Read::majority(Txn::get("k"));
+        let read = Read::linearizable(Txn::get("k"));
         dialer.send(request(1, KvRequest::Read { read, user: None })).await.unwrap();
         assert!(acceptor.next().await.unwrap().is_ok());
         let body = KvResponse::Read(ReadReply::Refused(Refused::Busy));
@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(
             logged(&a),
             [
-                format!("DEBUG read {what} dir=request key=k level=Majority"),
+                format!("DEBUG read {what} dir=request key=k level=Linearizable"),
                 format!(
                     "DEBUG read {what} dir=reply key=k refused=\"too many requests are waiting\""
                 ),
@@ -389,7 +389,7 @@ mod tests {
     async fn calls_that_never_end_are_forgotten() {
         let dir = tempfile::tempdir().unwrap();
         let mut trace = ConnectionTrace::of(recorder(dir.path(), "a"));
-        let read = Read::majority(Txn::get("k".repeat(1 << 20)));
+        let read = Read::linearizable(Txn::get("k".repeat(1 << 20)));
         let body = KvRequest::Read { read, user: None };
         for id in 0..2 * IN_FLIGHT_MAX as u64 {
             trace.record_receive(&LoggedMessage::Request { id, body: &body }, None);

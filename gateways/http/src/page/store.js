@@ -57,10 +57,10 @@ export async function level(prefix, withInternal) {
 
 function itemOf(change, charsMax) {
   if (change.change !== 'write') return null
-  const { revision, time, writes, value, value_base64, lease } = change
+  const { revision, time, writes, value, value_base64, lease, ttl_ms } = change
   const bytes = value != null ? new Blob([value]).size : atob(value_base64).length
   return {
-    revision, time, writes, bytes, expires: lease != null, cut: (value ?? value_base64).length > charsMax,
+    revision, time, writes, bytes, expires: (lease ?? ttl_ms) != null, cut: (value ?? value_base64).length > charsMax,
     value: value?.slice(0, charsMax), value_base64: value_base64?.slice(0, charsMax),
   }
 }

@@ -110,6 +110,9 @@ pub(super) struct Change {
     /// The number of writes to the key since it was created, including this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     writes: Option<u64>,
+    /// The time to live that the key was given, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
 }
@@ -136,6 +139,7 @@ impl From<&KeyChange> for Change {
             revision: change.revision.0,
             time: utc(change.time),
             user: change.user.as_ref().map(ToString::to_string),
+            ttl_ms: item.and_then(|item| Some(item.ttl?.0)),
             writes: item.filter(|_| !change.is_event).map(|item| item.changes),
             lease: item.and_then(lease_of),
         }

@@ -4,12 +4,8 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use quorate_client::router::command::{
-    ANSWER_BYTES_MAX, Txn,
-};
-use quorate_client::router::{
-    ChangeOptions, Leases, LockQueue, Place, Router, held_condition,
-};
+use quorate_client::router::command::{ANSWER_BYTES_MAX, Txn};
+use quorate_client::router::{ChangeOptions, Leases, LockQueue, Place, Router, held_condition};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -44,22 +44,20 @@ pub(super) fn lifetime_of(
     }
 }
 
-/// The consistency level of a read. `majority` and `nearby` are linearizable. `weak` may return
-/// stale data, but works without a majority.
+/// The consistency level of a read. A `stale` read may miss recent writes, but works without a
+/// majority.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = Level)]
 pub(super) enum Consistency {
-    Majority,
-    Nearby,
-    Weak,
+    Linearizable,
+    Stale,
 }
 
 pub(super) fn read_options(level: Option<Consistency>) -> ReadOptions {
     ReadOptions::default().level(match level {
-        None | Some(Consistency::Majority) => Level::Majority,
-        Some(Consistency::Nearby) => Level::Nearby,
-        Some(Consistency::Weak) => Level::Weak,
+        None | Some(Consistency::Linearizable) => Level::Linearizable,
+        Some(Consistency::Stale) => Level::Stale,
     })
 }
 

@@ -79,14 +79,14 @@ async fn attempt(client: &Router, request: Request, from: &Origin) -> Result<Rep
         }
         Request::Read(get) => {
             let found =
-                client.query(Txn::of([Operation::Get(get)]), options.level(Level::Weak)).await;
+                client.query(Txn::of([Operation::Get(get)]), options.level(Level::Stale)).await;
             match found.map_err(failure_of)?.result.results.pop() {
                 Some(OperationResult::Get(page)) => Ok(Reply::Page(page)),
                 _ => Err(Failure::Unavailable),
             }
         }
         Request::Permissions(users) => {
-            let node = client.calls(Level::Weak);
+            let node = client.calls(Level::Stale);
             let found = node.permissions(within(TIMEOUT), Principals(users)).await;
             let found = found.map_err(Error::from).and_then(|it| it.map_err(Error::Refused));
             found.map(Reply::Permissions).map_err(failure_of)

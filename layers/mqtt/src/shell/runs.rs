@@ -136,7 +136,7 @@ async fn is_in_use(gateway: &Gateway) -> bool {
 
 /// Returns whether the local node's state has a key of the broker in this range.
 async fn has_key(gateway: &Gateway, range: Range) -> bool {
-    let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
+    let options = ReadOptions::default().level(Level::Stale).timeout(LOOK_INTERVAL);
     let get = Get { limit: Some(1), keys_only: true, ..Get::system(range) };
     let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
     found.is_ok_and(|found| found.result.item().is_some())
@@ -149,7 +149,7 @@ async fn wait_for_prefix(gateway: &Gateway) {
     while gateway.node.with_standing(|it| it.shard.is_some()) {
         let prefix = gateway.node.with_standing(|it| it.settings.mqtt_prefix.clone());
         let get = Get { limit: Some(0), ..Get::of(Range::prefix(&prefix.as_str().into())) };
-        let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
+        let options = ReadOptions::default().level(Level::Stale).timeout(LOOK_INTERVAL);
         let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
         let Err(Error::Failed(why)) = found else { return };
         gateway.readiness().set_unused();

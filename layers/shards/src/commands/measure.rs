@@ -58,7 +58,7 @@ async fn read_pages(
     get.bytes_max = Some(PAGE_BYTES);
     loop {
         let txn = Txn::of([Operation::Get(get.clone())]);
-        let mut found = reader.query(txn, ReadOptions::default().level(Level::Weak)).await?;
+        let mut found = reader.query(txn, ReadOptions::default().level(Level::Stale)).await?;
         let Some(OperationResult::Get(page)) = found.result.results.pop() else {
             return Err(Failure::unavailable("the response does not match the request"));
         };

@@ -66,7 +66,8 @@ async fn ask(
     query: RecoveryQuery,
     timeout: Duration,
 ) -> Result<RecoveryReply, Error> {
-    let reply = shard.client.calls(Level::Majority).shard_recovery(within(timeout), query).await?;
+    let reply =
+        shard.client.calls(Level::Linearizable).shard_recovery(within(timeout), query).await?;
     reply.map_err(Error::Refused)
 }
 

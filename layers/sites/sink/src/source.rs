@@ -6,7 +6,7 @@ use quorate_admin::Operator;
 use quorate_client::router::command::{
     CommandError, Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
 };
-use quorate_client::router::{Level, QueryResult, ReadOptions, Router, ShardListing, poll};
+use quorate_client::router::{QueryResult, ReadOptions, Router, ShardListing, poll};
 use quorate_client::{Error, Key, Revision};
 use quorate_protocol::ids::{ClusterId, Epoch};
 use quorate_protocol::rpc::kv::Watch;
@@ -66,7 +66,7 @@ impl Batch {
 
 /// Returns the options for a linearizable read that any node or observer can answer.
 pub(crate) fn read_options() -> ReadOptions {
-    ReadOptions::default().level(Level::Nearby)
+    ReadOptions::default().nearby(true)
 }
 
 /// Returns a client for the shard that owns a prefix. A database follows a single order of revisions, so exactly one

@@ -174,7 +174,7 @@ pub(crate) fn requests(seeds: &Seeds) {
 
 fn kv_requests(seeds: &Seeds) {
     let read =
-        Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3), shard: None };
+        Read { txn: Txn::get("k"), level: Level::Linearizable, nearby: true, at_least: Revision(3), shard: None };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
     let watch = Watch {
         range: Range::prefix(&Key::from("k")),

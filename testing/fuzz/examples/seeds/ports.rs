@@ -16,7 +16,7 @@ pub(crate) fn http(seeds: &Seeds) {
         "PUT /v1/kv/a?ttl=30s\n\nblue".to_owned(),
         "PUT /v1/kv?key=a%2Fb&keep_lease=true\nIf-Match: \"4\"\n\n1".to_owned(),
         "PUT /v1/kv/b?lease=1\nIf-None-Match: *\n\n1".to_owned(),
-        "GET /v1/kv/a?level=weak&at=2\nAuthorization: Basic YTpi".to_owned(),
+        "GET /v1/kv/a?level=stale&at=2\nAuthorization: Basic YTpi".to_owned(),
         "DELETE /v1/kv/a\nOrigin: http://localhost".to_owned(),
         "GET /v1/kv?prefix=a&from=a&limit=1&keys_only=true".to_owned(),
         "GET /v1/kv?prefix=a&page=pmvqG1yJ3QkdDz4pYAQABBQAA".to_owned(),

@@ -4,7 +4,7 @@
 //! * An observer applies only entries that a node has already applied, and therefore only committed entries (INV-15).
 //! * Neither the state of an observer process nor the checkpoint on its disk regresses.
 //! * Before an observer copies a newer history, it keeps the last state of the older one.
-//! * A weak read never reports a fresher state than a source has reported. This check requires clocks that run at the
+//! * A stale read never reports a fresher state than a source has reported. This check requires clocks that run at the
 //!   same rate.
 
 use std::collections::BTreeMap;
@@ -84,8 +84,8 @@ impl Observers {
         }
     }
 
-    /// Checks the age that an observer reports for a weak read from the state after entry `applied`.
-    pub(crate) fn read_weakly(&mut self, applied: EntryId, age: Option<Millis>, now: Moment) {
+    /// Checks the age that an observer reports for a stale read from the state after entry `applied`.
+    pub(crate) fn read_stale(&mut self, applied: EntryId, age: Option<Millis>, now: Moment) {
         if !self.checks_ages || age == Some(AGE_UNKNOWN) {
             return;
         }

@@ -32,7 +32,7 @@ const HINT_TIMEOUT: Millis = Millis(250);
 
 const ABORT_TIMEOUT: Millis = Millis(500);
 
-/// The timeout of a weak read at one node.
+/// The timeout of a stale read at one node.
 const NODE_TIMEOUT: Millis = Millis(500);
 
 pub(super) struct Caller {
@@ -195,10 +195,10 @@ impl Caller {
         deadline: Moment,
     ) -> Result<QueryResult, Error> {
         let route = match level {
-            Level::Majority => connection::Route::Coordinator,
+            Level::Linearizable => connection::Route::Coordinator,
             _ => connection::Route::AnyNode { timeout: NODE_TIMEOUT, max_age: None },
         };
-        let read = Read { level, ..Read::majority(txn) };
+        let read = Read { level, ..Read::linearizable(txn) };
         let request = Request::Read { read, user: None, route, waits_for_locks: false };
         match self.connection(shard).run(request, None, deadline).await? {
             Outcome::Read(found) => Ok(found),

@@ -81,7 +81,7 @@ async fn measure_all(world: &Rc<World>) -> Costs {
     let mut client = Client::new(world, Principal::Unknown, ShardId::FIRST, Arc::default());
     costs.push(("fetch the map", measure(world, client.caller.refresh_map(ShardId::FIRST)).await));
     let all = Txn::of([Operation::Get(Get::of(Range::all()))]);
-    let reading = async { client.read(all, Level::Majority).await.expect("nothing fails") };
+    let reading = async { client.read(all, Level::Linearizable).await.expect("nothing fails") };
     costs.push(("read all shards at one moment", measure(world, reading).await));
     let writes =
         [("write a key", 1), ("write to two shards", 2), ("write to all shards", last.0 as usize)];

@@ -55,7 +55,7 @@ impl Operator {
         shard: ShardId,
     ) -> Result<Option<ShardStatus>, Error> {
         let deadline = self.0.world.now() + SURVEY_TIMEOUT;
-        self.0.read(shard, (Txn::default(), Level::Majority), deadline).await?;
+        self.0.read(shard, (Txn::default(), Level::Linearizable), deadline).await?;
         self.0.status(shard, deadline).await
     }
 

@@ -213,7 +213,7 @@ async fn probe(world: &Rc<World>, local: ShardId, map: Arc<ShardMap>) {
         client.caller.refresh_map(local).await;
     }
     let all = Txn::of([Operation::Get(Get::of(Range::all()))]);
-    while client.read(all.clone(), Level::Majority).await.is_err() {
+    while client.read(all.clone(), Level::Linearizable).await.is_err() {
         world.sleep(Millis(250)).await;
     }
     loop {

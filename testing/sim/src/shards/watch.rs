@@ -38,7 +38,7 @@ pub(super) async fn run(world: Rc<World>, local: ShardId) {
         caller.refresh_map(caller.local).await;
         let range = world.draw(|rng| world.plan.any_span(rng));
         let began = world.checks(|checks| checks.watches.now());
-        let Ok((_, cut)) = cut(&caller.route(None).await, &range, Level::Majority).await else {
+        let Ok((_, cut)) = cut(&caller.route(None).await, &range, Level::Linearizable).await else {
             world.sleep(RETRY_PAUSE).await;
             continue;
         };

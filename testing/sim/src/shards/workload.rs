@@ -76,8 +76,8 @@ impl Client {
                     self.change(txn, Vec::new()).await
                 }
                 40..55 => self.closure().await,
-                55..75 => self.read(self.any_read(), Level::Majority).await,
-                75..80 => self.read(self.any_read(), Level::Weak).await,
+                55..75 => self.read(self.any_read(), Level::Linearizable).await,
+                75..80 => self.read(self.any_read(), Level::Stale).await,
                 80..86 => self.list(world.draw(|rng| world.plan.any_span(rng))).await.map(drop),
                 _ => self.use_lease().await,
             };
@@ -190,12 +190,12 @@ impl Client {
         figures.reads += 1;
     }
 
-    /// Runs a read, and checks its result. A weak read may see each shard at a different moment, so its result is not
+    /// Runs a read, and checks its result. A stale read may see each shard at a different moment, so its result is not
     /// checked.
     pub(super) async fn read(&self, txn: Txn, level: Level) -> Result<(), Error> {
         let began = self.moment();
         let (found, _) = read(&self.caller.route(None).await, &txn, level).await?;
-        if level != Level::Weak {
+        if level != Level::Stale {
             self.check_read((began, self.moment()), &[(txn, Shown::of(&found.result))]);
         }
         Ok(())
@@ -208,7 +208,8 @@ impl Client {
         let mut txn = Txn::default();
         for range in self.some((1, 3), || self.any_range()) {
             let get = Txn::of([Operation::Get(Get::of(range))]);
-            let (found, cut) = read(&self.caller.route(None).await, &get, Level::Majority).await?;
+            let (found, cut) =
+                read(&self.caller.route(None).await, &get, Level::Linearizable).await?;
             txn.compares
                 .extend(cut.0.into_iter().map(|(range, _, at)| Compare::unchanged(range, at)));
             premises.push((get, Shown::of(&found.result)));
@@ -217,7 +218,7 @@ impl Client {
             txn.then = self.any_writes();
             return self.change(txn, premises).await;
         }
-        let (found, _) = read(&self.caller.route(None).await, &txn, Level::Majority).await?;
+        let (found, _) = read(&self.caller.route(None).await, &txn, Level::Linearizable).await?;
         if found.result.succeeded {
             self.check_read((began, self.moment()), &premises);
         }
@@ -228,7 +229,7 @@ impl Client {
     pub(super) async fn list(&self, range: Range) -> Result<Vec<Item>, Error> {
         let world = &self.caller.world;
         let began = self.moment();
-        let (_, cut) = cut(&self.caller.route(None).await, &range, Level::Majority).await?;
+        let (_, cut) = cut(&self.caller.route(None).await, &range, Level::Linearizable).await?;
         let ended = self.moment();
         let mut pages = Vec::new();
         let mut items = Vec::new();
@@ -236,7 +237,7 @@ impl Client {
             world.sleep_up_to(world.plan.client_pause).await;
             let txn = Txn::of([Operation::Get(Get { at: Some(at), ..Get::of(range) })]);
             let route = self.caller.route(None).await;
-            let page = route.read(shard, txn.clone(), Level::Majority).await?;
+            let page = route.read(shard, txn.clone(), Level::Linearizable).await?;
             pages.push((txn, Shown::of(&page.result)));
             if let Some(OperationResult::Get(got)) = page.result.results.into_iter().next() {
                 items.extend(got.items);

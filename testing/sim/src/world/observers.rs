@@ -164,12 +164,12 @@ impl World {
                 if agreement.members > 0 {
                     "majority read at an observer"
                 } else {
-                    self.checks.observers.read_weakly(
+                    self.checks.observers.read_stale(
                         *applied,
                         heard_ms_ago.map(Millis),
                         self.scheduler.now(),
                     );
-                    "weak read at an observer"
+                    "stale read at an observer"
                 }
             }
             KvResponse::Watch(_) => "watch at an observer",

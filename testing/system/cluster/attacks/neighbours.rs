@@ -29,7 +29,7 @@ fn large_value() -> Value {
 /// Opens more connections as Alice than a node accepts, each with a read that waits for a revision far in the future.
 async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
-    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
+    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::stale(Txn::get("app/k")) };
     let mut waiting = JoinSet::new();
     for _ in 0..CLIENT_CONNECTIONS_MAX + 20 {
         let link = Link::<KvRequest, KvResponse>::new(&machine.node, Service::Kv, known.clone());

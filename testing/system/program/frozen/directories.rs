@@ -69,7 +69,7 @@ impl<'a> Scene<'a> {
 
     fn start_observer(&mut self) {
         self.start(&format!("observe {FIRST} --listen {OBSERVER} --data observer"));
-        self.wait_for(&format!("read colour --via {OBSERVER} --level weak --timeout 1s"));
+        self.wait_for(&format!("read colour --via {OBSERVER} --level stale --timeout 1s"));
     }
 
     #[track_caller]

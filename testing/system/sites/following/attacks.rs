@@ -280,8 +280,8 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         }
     }
 
-    // The machine accepts forwarded calls only if they are meant for the coordinator, which a weak read is not.
-    let read = Box::new(KvRequest::Read { read: Read::weak(Txn::get("secret")), user: None });
+    // The machine accepts forwarded calls only if they are meant for the coordinator, which a stale read is not.
+    let read = Box::new(KvRequest::Read { read: Read::stale(Txn::get("secret")), user: None });
     let forward = SourceRequest::Forward { author: Author::MACHINE, request: read };
     thief.source.call(forward, TIMEOUT).await.unwrap_err();
     assert_eq!(secured.administer("read secret"), "v\n");

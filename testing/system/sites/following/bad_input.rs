@@ -20,12 +20,12 @@ fn observed() -> (Fleet, Observer) {
 #[track_caller]
 fn assert_complains(observer: &mut Observer, problem: &str, value: &str) {
     observer.wait_for_log(problem);
-    assert_eq!(observer.run_ok(&["read", "k", "--level", "weak"]).trim_end(), value);
+    assert_eq!(observer.run_ok(&["read", "k", "--level", "stale"]).trim_end(), value);
     observer.stop();
     observer.start();
     observer
         .wait_for_report(problem, |it| it.problem.as_ref().is_some_and(|it| it.contains(problem)));
-    assert_eq!(observer.run_ok(&["read", "k", "--level", "weak"]).trim_end(), value);
+    assert_eq!(observer.run_ok(&["read", "k", "--level", "stale"]).trim_end(), value);
     for command in [&["read", "k"][..], &["write", "k", "wrong"]] {
         let output = observer.run(&[command, &["--timeout", "200ms"]].concat());
         assert!(!output.status.success(), "{command:?}");
@@ -89,7 +89,7 @@ fn an_observer_follows_no_other_observer() {
     let mut second = Observer::new(fleet.dir(), &first.address, &[]);
     second.start();
     second.wait_for_log("it may be an observer, so use the address of a machine");
-    let output = second.run(&["read", "k", "--level", "weak", "--timeout", "200ms"]);
+    let output = second.run(&["read", "k", "--level", "stale", "--timeout", "200ms"]);
     assert_eq!(output.status.code(), Some(5), "it must not say that there is no such key");
 }
 
@@ -154,6 +154,6 @@ fn an_observer_with_a_damaged_checkpoint_says_that_it_has_no_data() {
     std::fs::write(observer.data.join("checkpoint"), "damaged").unwrap();
     observer.start();
     observer.wait_for_log("the observer has no data");
-    let read = ["read", "k", "--via", &observer.address, "--level", "weak", "--timeout", "1s"];
+    let read = ["read", "k", "--via", &observer.address, "--level", "stale", "--timeout", "1s"];
     super::secured::assert_fails(&fleet.run(&read), "still catching up");
 }

@@ -37,16 +37,20 @@ async fn a_client_needs_only_the_address_of_an_observer() {
     assert!(written.by.is_observer());
     let written = written.result.revision;
     assert_eq!(direct.read("a").await.unwrap(), Some("1".into()));
-    let weak =
-        client.router().query(Txn::get("a"), at(Level::Weak).at_least(written)).await.unwrap();
-    assert!(weak.by.is_observer() && weak.heard_ms_ago.is_some(), "{weak:?}");
+    let stale =
+        client.router().query(Txn::get("a"), at(Level::Stale).at_least(written)).await.unwrap();
+    assert!(stale.by.is_observer() && stale.heard_ms_ago.is_some(), "{stale:?}");
 
     // The observer lags slightly, but a majority read through it must still return the newest value.
     let mut changes = Changes::new(client.router(), Range::Key("b".into()), written);
     let values: Vec<Value> = (0..30).map(|n| n.to_string().into()).collect();
-    for (value, level) in values.iter().zip([Level::Majority, Level::Nearby].into_iter().cycle()) {
+    for (value, nearby) in values.iter().zip([false, true].into_iter().cycle()) {
         direct.write("b", value.clone()).await.unwrap();
-        let read = client.router().query(Txn::get("b"), at(level)).await.unwrap();
+        let read = client
+            .router()
+            .query(Txn::get("b"), at(Level::Linearizable).nearby(nearby))
+            .await
+            .unwrap();
         assert!(read.by.is_observer());
         assert_eq!(read.value(), Some(value));
     }
@@ -104,7 +108,8 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
             let value = Value::from(count.to_string());
             let options = ChangeOptions::default().timeout(TIMEOUT);
             client.router().txn_with(Txn::put("count", value.clone()), options).await.unwrap();
-            let read = client.router().query(Txn::get("count"), at(Level::Majority)).await.unwrap();
+            let read =
+                client.router().query(Txn::get("count"), at(Level::Linearizable)).await.unwrap();
             assert_eq!(read.value(), Some(&value));
             // The watch sees exactly one change for each write, so no retried write was executed twice.
             let watched = changes.next().await.unwrap();

@@ -89,8 +89,8 @@ fn clients_of_etcd_use_an_observer() {
     assert_eq!(status["leader"], members[0]["ID"]);
 
     fleet.kill(0);
-    let weak = ok("kv/range", json!({ "key": STANDARD.encode("a"), "serializable": true }));
-    assert_eq!(weak["kvs"][0]["value"], STANDARD.encode("2"));
+    let stale = ok("kv/range", json!({ "key": STANDARD.encode("a"), "serializable": true }));
+    assert_eq!(stale["kvs"][0]["value"], STANDARD.encode("2"));
 }
 
 #[tokio::test]

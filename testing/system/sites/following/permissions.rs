@@ -18,7 +18,7 @@ async fn users_have_their_permissions_at_an_observer_until_they_are_removed() {
 
     assert!(run("alice", "write alice/a 1 --ttl 1h").status.success());
     assert!(secured.administer("history alice/a").contains("alice"));
-    for command in ["write bob/a 1", "read secret", "read secret --level weak", "user list"] {
+    for command in ["write bob/a 1", "read secret", "read secret --level stale", "user list"] {
         assert_fails(&run("alice", command), "user alice may not");
     }
     for who in ["root", "admin"] {
@@ -31,7 +31,7 @@ async fn users_have_their_permissions_at_an_observer_until_they_are_removed() {
     std::fs::create_dir(secured.certificates().join("nobody")).unwrap();
     let authority = secured.certificates().join("ca.pem");
     std::fs::copy(authority, secured.certificates().join("nobody/ca.pem")).unwrap();
-    assert_fails(&run("nobody", "read secret --level weak"), "requires a login");
+    assert_fails(&run("nobody", "read secret --level stale"), "requires a login");
     let as_bob = |password| {
         let args = ["write", "bob/a", "1", "--user", "bob", "--tls", "quorate-certs/nobody"];
         observer.command(&args).env("QUORATE_PASSWORD", password).output().unwrap()
@@ -54,7 +54,7 @@ async fn users_have_their_permissions_at_an_observer_until_they_are_removed() {
     secured.administer("write alice/a 2");
     let ended = changes.next().await;
     assert!(matches!(ended, Err(Error::Refused(Refused::Denied(_)))), "{ended:?}");
-    for command in ["write alice/a 3", "read alice/a", "read alice/a --level weak"] {
+    for command in ["write alice/a 3", "read alice/a", "read alice/a --level stale"] {
         assert_eq!(run("alice", command).status.code(), Some(3), "{command}");
     }
     assert_eq!(secured.administer("read secret"), "v\n");
@@ -74,7 +74,7 @@ async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_i
     for who in ["root", "spare", "alice"] {
         secured.administer(&format!("certs revoke quorate-certs/{who}"));
     }
-    let weak = "read alice/a --level weak --timeout 1s";
+    let stale = "read alice/a --level stale --timeout 1s";
     wait_until("it has the list", || observer.status().is_some_and(|it| it.revoked.len() == 2));
     assert!(root.read("alice/a").await.is_err(), "the open connection has ended");
     assert!(run_at(&observer, "admin", "read alice/a").status.success());
@@ -82,9 +82,9 @@ async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_i
     observer.stop();
     secured.fleet.kill(0);
     observer.start();
-    assert_fails(&run_at(&observer, "root", weak), "revoked");
-    assert_eq!(run_at(&observer, "alice", weak).status.code(), Some(3));
-    assert_eq!(stdout(&run_at(&observer, "admin", weak)), "1\n");
+    assert_fails(&run_at(&observer, "root", stale), "revoked");
+    assert_eq!(run_at(&observer, "alice", stale).status.code(), Some(3));
+    assert_eq!(stdout(&run_at(&observer, "admin", stale)), "1\n");
 }
 
 #[test]

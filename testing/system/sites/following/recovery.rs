@@ -13,11 +13,11 @@ use quorate_protocol::rpc::kv::AGE_UNKNOWN;
 use super::secured::assert_fails;
 use crate::sites::observers::Observer;
 
-/// Waits until a weak read at the observer gives this value.
+/// Waits until a stale read at the observer gives this value.
 #[track_caller]
 pub(super) fn wait_for_value(observer: &Observer, key: &str, value: &str) {
     wait_until(&format!("the observer has {key} = {value}"), || {
-        stdout(&observer.run(&["read", key, "--level", "weak"])).trim_end() == value
+        stdout(&observer.run(&["read", key, "--level", "stale"])).trim_end() == value
     });
 }
 
@@ -40,7 +40,7 @@ async fn a_planned_stop_saves_and_the_restart_needs_no_cluster() {
     let client = Client::connect([&observer.address]).await.unwrap();
     let read = client
         .router()
-        .query(Txn::get("k"), ReadOptions::default().level(Level::Weak))
+        .query(Txn::get("k"), ReadOptions::default().level(Level::Stale))
         .await
         .unwrap();
     assert_eq!(

@@ -79,7 +79,7 @@ function summarizeObserver({ serves, nodes: [node], observers: [observer] }) {
   ]
   return [
     h('h1.' + (serves ? 'good' : 'bad'), serves ? 'Following' : 'Behind'),
-    h('p', serves ? 'This is an observer, a replica that does not vote.' : 'Weak reads return this observer\'s data, which may be stale.'),
+    h('p', serves ? 'This is an observer, a replica that does not vote.' : 'Stale reads return this observer\'s data, which may lack recent writes.'),
     h('dl', facts.map(([name, value]) => h('div', h('dt', name), h('dd', value)))),
   ]
 }

@@ -150,7 +150,7 @@ impl Copies {
                 format!("{shard} resumes with {own:?} of {key}, although {other:?} is newer")
             })?;
             let value = own.and_then(|copy| copy.value);
-            let found = store.read_weakly(&Txn::get(key.clone()));
+            let found = store.read_stale(&Txn::get(key.clone()));
             let is_intact = matches!(&found, Answer::Txn(result)
                 if result.item().map(|item| &item.value) == value.as_ref());
             require(is_intact, NEWEST, || {
