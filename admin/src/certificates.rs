@@ -13,7 +13,7 @@ use quorate_protocol::access::{Name, Principal, Proof, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::tls::{
-    AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, OBSERVER_NAME, USER_SUFFIX, read_certificate,
+    AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, OBSERVER_NAME, dns_name_of, read_certificate,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -221,7 +221,7 @@ fn sign(
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
     let names = match owner.name() {
-        Some(user) => vec![format!("{user}{USER_SUFFIX}")],
+        Some(user) => vec![dns_name_of(user)],
         None if *owner == Principal::Observer => {
             vec![OBSERVER_NAME.to_owned(), MACHINE_NAME.to_owned(), name.clone()]
         }

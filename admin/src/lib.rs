@@ -23,6 +23,7 @@ mod access;
 pub mod health;
 pub mod membership;
 pub mod users;
+pub mod whoami;
 pub mod quotas;
 mod usage;
 pub mod certificates;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_admin::health::Health;
 use quorate_admin::json::RangeFields;
 use quorate_admin::users::change_access;
+use quorate_admin::whoami::GrantJson;
 use quorate_admin::{Access, Operator};
 use quorate_client::Error;
 use quorate_client::router::command::{CommandError, Range};
@@ -17,7 +18,7 @@ use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
-use crate::wildcard::print_wildcard;
+use crate::wildcard::{print_wildcard, quoted};
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
@@ -247,7 +248,8 @@ impl Users {
 
     async fn passwd(&self, login: &UserLogin) -> Result<(), Failure> {
         let user = login.name.clone();
-        if !self.exists(&user).await? {
+        let is_own = self.client.whoami(self.read_options()).await?.user.as_ref() == Some(&user);
+        if !is_own && !self.exists(&user).await? {
             let why = format!("user {user} does not exist; add it with `quorate user add {user}`");
             return Err(Failure::refused(why));
         }
@@ -306,20 +308,8 @@ struct RoleJson<'a> {
 }
 
 fn role_line((name, role): &(Name, Role)) -> String {
-    let grants: Vec<_> = role.grants.iter().map(grant_json).collect();
+    let grants: Vec<_> = role.grants.iter().map(GrantJson::from).collect();
     json_line(RoleJson { role: name.as_str(), grants })
-}
-
-#[derive(Serialize)]
-struct GrantJson<'a> {
-    read: bool,
-    write: bool,
-    #[serde(flatten)]
-    keys: RangeFields<'a>,
-}
-
-fn grant_json(grant: &Grant) -> GrantJson<'_> {
-    GrantJson { read: grant.read, write: grant.write, keys: RangeFields::of(&grant.keys) }
 }
 
 fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
@@ -333,19 +323,33 @@ fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
     for (name, role) in roles {
         if role.grants.is_empty() {
             let may = if name.is_root() { "all permissions" } else { "no permissions" };
-            let _ = writeln!(text, "role {name}: {may}");
+            let _ = writeln!(text, "# role {name}: {may}");
         }
         for grant in &role.grants {
-            let keys = match &grant.keys {
-                Range::Span(from, None) if from.is_empty() => "every key".to_owned(),
-                keys if *keys == Range::prefix(keys.first()) => format!("{}*", keys.first()),
-                // etcd's clients also grant single keys and other ranges.
-                keys => keys.to_string(),
-            };
-            let _ = writeln!(text, "role {name}: {} {keys}", grant.permissions());
+            let _ = writeln!(text, "{}", allow_command(name, grant));
         }
     }
     text
+}
+
+/// Returns the command that makes this grant, or a comment if there is none.
+fn allow_command(role: &Name, grant: &Grant) -> String {
+    let first = grant.keys.first();
+    let prefix =
+        std::str::from_utf8(first.as_bytes()).ok().filter(|it| !it.contains(char::is_control));
+    // etcd's clients also grant single keys and other ranges.
+    let Some(prefix) = prefix.filter(|_| grant.keys == Range::prefix(first)) else {
+        return format!("# role {role}: {} {}", grant.permissions(), grant.keys);
+    };
+    let only = match (grant.read, grant.write) {
+        (true, true) => "",
+        (true, false) => " --read",
+        (false, _) => " --write",
+    };
+    match prefix.starts_with('-') {
+        true => format!("quorate role allow {role}{only} -- {}", quoted(prefix)),
+        false => format!("quorate role allow {role} {}{only}", quoted(prefix)),
+    }
 }
 
 #[cfg(test)]

@@ -90,6 +90,8 @@ pub(crate) enum UserCommand {
     /// If the user already exists, this command replaces the password. In a terminal, it asks for confirmation first.
     Add(UserLogin),
     /// Change a user's password, and end the logins that used the old password
+    ///
+    /// Every user who logs in with a password can change their own: `quorate user passwd ann --user ann`.
     Passwd(UserLogin),
     /// Remove a user and revoke the user's certificates
     Remove {
@@ -151,7 +153,7 @@ pub(crate) enum RoleCommand {
         /// The name of the role
         role: Name,
     },
-    /// List all roles and their permissions
+    /// List all roles and their permissions, as the commands that grant them
     List(OutputArgs),
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
 use clap::{Args, Subcommand};
+use quorate_client::LeaseId;
 use quorate_client::router::command::CursorName;
 
 use super::at::At;
@@ -35,7 +36,8 @@ pub(crate) enum Data {
     History(History),
     /// Revert a key or prefix to its state before the last change, or at an earlier time
     Undo(Undo),
-    /// Run a transaction: check conditions, then read and change several keys atomically
+    /// Run a transaction: check conditions, then read and change several keys atomically (alias: transaction)
+    #[command(alias = "transaction")]
     Txn(Txn),
     /// Atomically increment or decrement a counter, and print the result (alias: incr)
     #[command(alias = "incr")]
@@ -53,6 +55,14 @@ pub(crate) enum Data {
     /// List or remove cursors, the saved positions of `watch --cursor`
     #[command(subcommand)]
     Cursor(CursorCommand),
+    /// List or revoke your leases, which hold locks and service registrations
+    #[command(subcommand)]
+    Lease(LeaseCommand),
+    /// Show your user name, and the prefixes and quotas that you have
+    Whoami {
+        #[command(flatten)]
+        common: Common,
+    },
     /// Run a command while holding a distributed lock
     Lock(Lock),
     /// Take part in a leader election, and run a command while this process is the leader
@@ -98,6 +108,8 @@ impl Data {
                 | CursorCommand::Remove { common, .. }
                 | CursorCommand::Pace { common, .. },
             )
+            | Self::Lease(LeaseCommand::List { common } | LeaseCommand::Revoke { common, .. })
+            | Self::Whoami { common }
             | Self::Lock(Lock { common, .. })
             | Self::Elect(Elect { common, .. })
             | Self::Register(Register { common, .. })
@@ -467,6 +479,22 @@ pub(crate) enum CursorCommand {
         /// Stop waiting for this cursor
         #[arg(long)]
         off: bool,
+        #[command(flatten)]
+        common: Common,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LeaseCommand {
+    /// List your leases with their TTL and their keys. An administrator sees those of all users
+    List {
+        #[command(flatten)]
+        common: Common,
+    },
+    /// End a lease now, and delete its keys. A program that holds a lock with it may still be running
+    Revoke {
+        /// The id of the lease, as `lease list` prints it
+        id: LeaseId,
         #[command(flatten)]
         common: Common,
     },

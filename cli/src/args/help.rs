@@ -13,7 +13,7 @@ pub(super) const GROUPS: [(&str, &str); 9] = [
         "Keys",
         "read write delete list ls history undo watch publish spool cursor txn add expire ttl keep",
     ),
-    ("Distributed locks, leader election and service discovery", "lock elect register"),
+    ("Distributed locks, leader election and service discovery", "lock elect register lease"),
     ("Backup, restore and export", "backup verify restore export import sink"),
     (
         "Running a cluster",
@@ -21,7 +21,10 @@ pub(super) const GROUPS: [(&str, &str); 9] = [
     ),
     ("Disaster recovery", "rebuild abandon-data"),
     ("Byzantine fault tolerance", "ledger"),
-    ("Connections, security and access control", "context certs auth user role quota device"),
+    (
+        "Connections, security and access control",
+        "context whoami certs auth user role quota device",
+    ),
     ("Tools", "run sleep trace bench completions manual help"),
 ];
 

@@ -46,8 +46,8 @@ pub(crate) use cluster::{
     MachineCommand, Node, NodeOptions, Observe, Ready, Rebuild, Serve, Server, UpgradeCommand,
 };
 pub(crate) use data::{
-    Add, CursorCommand, Data, Delete, Elect, Expire, History, Keep, KeyArgs, LeaseTime, List, Lock,
-    Ls, Publish, Read, Register, Txn, Undo, Watch, Write,
+    Add, CursorCommand, Data, Delete, Elect, Expire, History, Keep, KeyArgs, LeaseCommand,
+    LeaseTime, List, Lock, Ls, Publish, Read, Register, Txn, Undo, Watch, Write,
 };
 pub(crate) use help::with_shared_heading;
 pub(crate) use shared::{Common, Holding};

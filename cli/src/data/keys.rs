@@ -25,6 +25,9 @@ use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 
+pub(super) const PARTIAL: &str =
+    "this list is partial: it shows only the keys that you may read; see `quorate whoami`";
+
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
     ReadOptions::default()
         .level(consistency.level)
@@ -267,8 +270,8 @@ pub(crate) async fn list(
     let options = read_options(common.request, consistency);
     let at = at::revision(client, args.at, &range, options).await?;
     let keys_only = keys || count;
-    let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
-    let mut listing = Listing::new(client, get, options);
+    let get = Get { at, limit, reverse, keys_only, ..Get::of(range.clone()) };
+    let mut listing = Listing::new(client, get, options).readable_part_of(range);
     let mut counted = 0;
     while let Some(items) = listing.next().await? {
         counted += items.len();
@@ -289,6 +292,9 @@ pub(crate) async fn list(
             _ => format!("revision {}", at.unwrap_or(found.result.revision)),
         };
         print_message(&origin(found, &moment));
+    }
+    if listing.is_partial() {
+        print_message(PARTIAL);
     }
     if let Some(prefix) = prefix.filter(|_| counted == 0) {
         print_wildcard("list", &prefix);

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use rustix::system::uname;
 use serde::Serialize;
 
-use super::keys::prefix_range;
+use super::keys::{PARTIAL, prefix_range};
 use super::running::{RunningCommand, STOP_TIMEOUT};
 use crate::args::{self, LeaseTime};
 use quorate_cli_common::args::{Format, RequestArgs};
@@ -223,7 +223,15 @@ async fn list(
     let options = ReadOptions::default().timeout(request.timeout);
     let within = only
         .map_or_else(|| prefix_range(LOCKS_PREFIX), |name| LockQueue::named(client, name).range());
-    let mut all = Listing::new(client, Get::of(within.clone()), options).all().await?;
+    let mut listing =
+        Listing::new(client, Get::of(within.clone()), options).readable_part_of(within.clone());
+    let mut all = Vec::new();
+    while let Some(items) = listing.next().await? {
+        all.extend(items);
+    }
+    if listing.is_partial() {
+        print_message(PARTIAL);
+    }
     let name = |key: &[u8]| {
         let key = escaped(key);
         let (name, lease) = key[LOCKS_PREFIX.len()..].rsplit_once('/').unwrap_or((&key, ""));

@@ -1,6 +1,7 @@
 //! The commands that read and write keys, for applications and their developers.
 //!
-//! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
+//! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `lease`, `whoami`, `backup`:
+//!   the commands.
 //! * [`running`]: the user's command, which must not outlive its lock.
 //! * `checkpoint`: creates a backup from an observer's files.
 //! * `from_etcd`: imports from a running etcd.
@@ -18,6 +19,8 @@ mod watch;
 mod lock;
 pub(crate) mod running;
 mod register;
+mod lease;
+mod whoami;
 mod cursor;
 mod origin;
 pub(crate) mod backup;
@@ -193,6 +196,8 @@ async fn run(
         }
         Data::Publish(args) => keys::publish(client, args, input.value).await?,
         Data::Cursor(command) => return cursor::cursor(client, command).await,
+        Data::Lease(command) => return lease::lease(client, command).await,
+        Data::Whoami { common } => whoami::whoami(client, common.request).await?,
         Data::Lock(args) => return lock::lock(client, args).await,
         Data::Elect(args) => return lock::elect(client, args).await,
         Data::Register(args) => {

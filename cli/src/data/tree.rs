@@ -7,12 +7,12 @@ use quorate_client::{Error, Key, Revision};
 use serde::Serialize;
 
 use super::at;
-use super::keys::read_options;
+use super::keys::{PARTIAL, read_options};
 use crate::args::{self};
 use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data};
+use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 
 /// The maximum number of keys per request. If a page ends inside a directory, the next request skips the rest of that
 /// directory.
@@ -30,6 +30,7 @@ pub(crate) struct Children<'a> {
     /// The first key of the next page, or `None` after the last page.
     from: Option<Key>,
     last: Option<Key>,
+    is_partial: bool,
 }
 
 impl<'a> Children<'a> {
@@ -40,7 +41,16 @@ impl<'a> Children<'a> {
         options: ReadOptions,
     ) -> Self {
         let from = Some(prefix.into());
-        Self { client, prefix: prefix.into(), at, cut: None, options, from, last: None }
+        Self {
+            client,
+            prefix: prefix.into(),
+            at,
+            cut: None,
+            options,
+            from,
+            last: None,
+            is_partial: false,
+        }
     }
 
     /// Returns the next page, or `None` after the last page.
@@ -49,16 +59,18 @@ impl<'a> Children<'a> {
         let range = Range::Span(from, end_of(&self.prefix));
         let get =
             Get { at: self.at, limit: Some(PAGE_KEYS_MAX), keys_only: true, ..Get::of(range) };
-        let mut listing = match (&self.cut, &self.last) {
+        let listing = match (&self.cut, &self.last) {
             (Some(cut), _) => Listing::new(self.client, get, self.options).as_of(cut),
             (None, Some(_)) => Listing::new(&self.client.pinned(), get, self.options),
             (None, None) => Listing::new(self.client, get, self.options),
         };
+        let mut listing = listing.readable_part_of(Range::prefix(&self.prefix));
         let mut items = Vec::new();
         let mut children = Vec::new();
         while let Some(more) = listing.next().await? {
             items.extend(more);
         }
+        self.is_partial |= listing.is_partial();
         for item in &items {
             let key = item.key.as_bytes();
             let slash = key.iter().skip(self.prefix.len()).position(|byte| *byte == b'/');
@@ -151,6 +163,9 @@ pub(crate) async fn ls(client: &Router, args: args::Ls) -> Result<Option<Command
     own.iter().map(|item| &item.key).chain(&first_page).try_for_each(print)?;
     while let Some(page) = children.next_page().await? {
         page.iter().try_for_each(print)?;
+    }
+    if children.is_partial {
+        print_message(PARTIAL);
     }
     if children.last.is_some() || !own.is_empty() || name.is_empty() {
         return Ok(None);

@@ -10,10 +10,11 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::{KvClient, Level};
+use quorate_protocol::rpc::kv::{KvClient, Level, WhoAmI};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use quorate_transport::admission::budget::PerKey;
+use quorate_transport::dial::stub::within;
 use quorate_transport::{Credentials, boxed};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -142,6 +143,13 @@ impl Router {
     #[must_use]
     pub fn calls(&self, level: Level) -> KvClient<Stub<'_>> {
         self.own.connection.calls(self.own.route(level == Level::Linearizable, None))
+    }
+
+    /// Returns the name, the permissions and the quotas of the caller.
+    pub async fn whoami(&self, options: ReadOptions) -> Result<WhoAmI, Error> {
+        let found =
+            self.calls(options.level).whoami(within(options.timeout), self.acts_for()).await?;
+        Ok(*found.map_err(Error::Refused)?)
     }
 
     /// Applies a command at most once.
@@ -332,15 +340,6 @@ impl Router {
         deadline: Instant,
     ) -> Result<(QueryResult, Cut), Error> {
         core::read(&self.across_shards(options, deadline).await, txn, options.level).await
-    }
-
-    pub(super) async fn cut(
-        &self,
-        range: &Range,
-        options: ReadOptions,
-        deadline: Instant,
-    ) -> Result<(QueryResult, Cut), Error> {
-        self.read_in_shards(&core::cut_of_ranges([range.clone()]), options, deadline).await
     }
 
     /// Makes a call at the shard that owns `key`. If the key has moved, retries at the new owner.

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 
-use quorate_protocol::command::{Get, GetResult, Item, Range};
+use quorate_protocol::access::Denial;
+use quorate_protocol::command::{Get, GetResult, Item, Range, Txn};
 use quorate_protocol::ids::{Revision, ShardId};
-use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::rpc::kv::{Level, Refused};
 use quorate_protocol::shard::is_in_no_map;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::boxed;
@@ -16,7 +17,7 @@ use super::handle::Router;
 use super::options::ReadOptions;
 use crate::error::Error;
 use crate::results::QueryResult;
-use crate::shards::core::{Cut, one_revision};
+use crate::shards::core::{Cut, cut_of_ranges, one_revision};
 use crate::time::{deadline_after, time_left};
 
 /// The default size of a page.
@@ -41,6 +42,9 @@ pub struct Listing {
     first: Option<QueryResult>,
     count: Option<u64>,
     more: bool,
+    /// Set until a denial has reduced the listing to the keys that the user may read.
+    may_reduce: Option<Range>,
+    is_partial: bool,
 }
 
 impl Listing {
@@ -60,6 +64,8 @@ impl Listing {
             first: None,
             count: None,
             more: false,
+            may_reduce: None,
+            is_partial: false,
         }
     }
 
@@ -70,6 +76,19 @@ impl Listing {
         Self { cut: Some(cut.within(&self.range)), ..self }
     }
 
+    /// Omits the keys that the user may not read, instead of failing. The listing still fails if the user may read no
+    /// part of `whole`, which is this listing's range or a range that it continues.
+    #[must_use]
+    pub fn readable_part_of(self, whole: Range) -> Self {
+        Self { may_reduce: Some(whole), ..self }
+    }
+
+    /// Returns whether the listing omits a part of its range, because the user may not read it.
+    #[must_use]
+    pub fn is_partial(&self) -> bool {
+        self.is_partial
+    }
+
     /// Returns the next page, or `None` after the last page. A page may be empty.
     ///
     /// # Errors
@@ -77,6 +96,50 @@ impl Listing {
     /// See [`Error`] for other failures.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let deadline = deadline_after(self.options.timeout);
+        match self.try_next(deadline).await {
+            Err(denied @ Error::Refused(Refused::Denied(Denial::NoPermission { .. }))) => {
+                self.reduce(denied).await?;
+                Ok(Some(self.next_page(deadline).await?.unwrap_or_default()))
+            }
+            page => page,
+        }
+    }
+
+    /// Continues with only those parts of the range that the user may read. Fails with `denied` if that is not wanted.
+    #[boxed]
+    async fn reduce(&mut self, denied: Error) -> Result<(), Error> {
+        let (Some(whole), Some(get)) = (self.may_reduce.take(), self.get.clone()) else {
+            return Err(denied);
+        };
+        let permissions = self.router.whoami(self.options).await?.permissions;
+        let readable = |range: &Range| permissions.parts_of(range, |grant| grant.read);
+        if readable(&whole).is_empty() {
+            return Err(denied);
+        }
+        let rest = match (get.reverse, get.range.end()) {
+            (false, _) => self.range.remaining(get.range.first().clone(), false),
+            (true, end) => Range::Span(self.range.first().clone(), end),
+        };
+        let parts = readable(&rest);
+        self.router.shard_status(self.options.timeout).await?;
+        if self.cut.is_none() && self.router.is_sharded() && !parts.is_empty() {
+            self.cut_across(parts.clone(), get.at, deadline_after(self.options.timeout)).await?;
+        }
+        self.later = match &self.cut {
+            Some(cut) => parts.iter().flat_map(|part| cut.within(part).0).collect(),
+            None => {
+                let found = self.router.query(Txn::default(), self.options).await?;
+                let at = get.at.unwrap_or(found.result.revision);
+                self.first.get_or_insert(found);
+                parts.into_iter().map(|part| (part, ShardId::FIRST, at)).collect()
+            }
+        };
+        self.is_partial = true;
+        self.get = self.next_part(&get)?;
+        Ok(())
+    }
+
+    async fn try_next(&mut self, deadline: Instant) -> Result<Option<Vec<Item>>, Error> {
         if self.first.is_none() && !self.router.is_sharded() {
             match self.next_page(deadline).await {
                 Err(error) => self.router.expect_shards(error, deadline).await?,
@@ -104,14 +167,27 @@ impl Listing {
             }
             return Ok(());
         }
-        let (mut found, mut cut) = self.router.cut(&get.range, self.options, deadline).await?;
-        match (get.at, &mut cut.0[..]) {
-            (None, _) => {}
-            (Some(at), [(_, _, revision)]) => (*revision, found.result.revision) = (at, at),
-            (Some(_), _) => return Err(one_revision(&get.range)),
-        }
-        self.later = cut.0.iter().cloned().collect();
+        self.cut_across(vec![get.range.clone()], get.at, deadline).await?;
+        self.later = self.cut.iter().flat_map(|cut| cut.0.clone()).collect();
         self.get = self.next_part(&get)?;
+        Ok(())
+    }
+
+    async fn cut_across(
+        &mut self,
+        ranges: Vec<Range>,
+        at: Option<Revision>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (mut found, mut cut) =
+            self.router.read_in_shards(&cut_of_ranges(ranges), self.options, deadline).await?;
+        if let Some(at) = at {
+            if cut.0.iter().any(|(_, shard, _)| *shard != cut.0[0].1) {
+                return Err(one_revision(&self.range));
+            }
+            cut.0.iter_mut().for_each(|(.., revision)| *revision = at);
+            found.result.revision = at;
+        }
         self.first = Some(found);
         self.cut = Some(cut);
         Ok(())
@@ -123,7 +199,9 @@ impl Listing {
         let Some((range, shard, at)) = part.filter(|_| !self.more || get.count) else {
             return Ok(None);
         };
-        self.source = self.router.shard(shard)?;
+        if self.cut.is_some() {
+            self.source = self.router.shard(shard)?;
+        }
         self.options.at_least = at;
         Ok(Some(Get { range, at: Some(at), ..get.clone() }))
     }

@@ -16,7 +16,7 @@ use crate::shard::Outcome;
 use crate::snapshot::Snapshot;
 use crate::{
     ApplyResult, DROPPED_AT_ONCE, FINGERPRINTS_MAX, Lease, SKIPPED_REVISION_MAX, Store,
-    StoredAnswer, shares,
+    StoredAnswer, cost, shares,
 };
 
 impl Store {
@@ -88,7 +88,12 @@ impl Store {
                 Answer::Done
             }
             Command::Access(changes) => match self.before_access_change() {
-                Ok(()) => self.change_access(changes, &request.origin),
+                Ok(()) => {
+                    if self.is_limited(&request.who) {
+                        self.entry_cost += cost::OWN_PASSWORD;
+                    }
+                    self.change_access(changes, &request.origin)
+                }
                 Err(error) => Answer::Failed(error),
             },
             Command::Cursor(change) => self.change_cursor(*change, &request.origin),

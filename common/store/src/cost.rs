@@ -27,5 +27,7 @@ pub(crate) const SLICE: u64 = 64 << 20;
 pub(crate) const BUSY: u64 = 128 << 20;
 /// The assumed cost of a command whose cost is only known after it has run.
 pub(crate) const UNKNOWN: u64 = 16 << 20;
+/// A user's change of their own password, after which every gateway checks its clients' permissions again.
+pub(crate) const OWN_PASSWORD: u64 = 1 << 30;
 /// Sending one byte of a response, which is copied several times and encrypted.
 pub(crate) const SENT_BYTE: u64 = 4;

@@ -12,7 +12,7 @@ use quorate_protocol::record::Key;
 use crate::{Store, cost};
 
 impl Store {
-    fn is_limited(&self, who: &Principal) -> bool {
+    pub(crate) fn is_limited(&self, who: &Principal) -> bool {
         self.permissions(who) != Ok(Permissions::All)
     }
 

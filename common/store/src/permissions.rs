@@ -1,8 +1,8 @@
 //! Permissions: the single function that authorizes requests, based on the users and roles in the state.
 
 use quorate_protocol::access::{
-    Author, Denial, Forbidden, Grant, Identity, Name, Permissions, Principal, Proof, Role,
-    SystemKey, USER_PLACEHOLDER, User,
+    AccessChange, Author, Denial, Forbidden, Grant, Identity, Name, Permissions, Principal, Proof,
+    Role, SystemKey, USER_PLACEHOLDER, User,
 };
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
@@ -50,6 +50,11 @@ impl Store {
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
         let permissions = self.permissions(who)?;
         if permissions == Permissions::All {
+            return Ok(());
+        }
+        if let Action::Command(Command::Access(changes)) = action
+            && is_own_password(who, changes)
+        {
             return Ok(());
         }
         let name = who.account().expect("only users and observers have limited permissions");
@@ -154,6 +159,17 @@ impl Store {
     pub(crate) fn owner(&self, who: &Principal) -> Option<Name> {
         if self.access_is_on() { who.account() } else { None }
     }
+}
+
+/// Returns whether a user only replaces the password that the user has logged in with. A certificate does not suffice,
+/// because a password that it has set would outlive its revocation.
+fn is_own_password(who: &Principal, changes: &[AccessChange]) -> bool {
+    let (Principal::User(identity), [AccessChange::SetPassword { user, password: Some(_) }]) =
+        (who, changes)
+    else {
+        return false;
+    };
+    *user == identity.name && matches!(identity.proof, Proof::Password(_))
 }
 
 /// Returns whether the password or certificate of a login is still valid.

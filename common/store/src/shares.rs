@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::access::{AccessChange, Name, Principal};
 use quorate_protocol::command::{Answer, Command, Range, Txn};
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::Level;
@@ -236,6 +236,11 @@ impl Store {
             (Command::Revoke { lease, .. }, _) => {
                 let keys = self.leases.get(*lease).map_or(0, |lease| lease.keys.len());
                 (keys as u64 + 1) * cost::STEP
+            }
+            (Command::Access(changes), _)
+                if matches!(changes[..], [AccessChange::SetPassword { .. }]) =>
+            {
+                cost::UNKNOWN
             }
             (Command::Access(changes), _) => changes.len() as u64 * cost::STEP,
             _ => cost::STEP,

@@ -174,15 +174,15 @@ impl Draft<'_> {
                 false => AccessError::NoRoot,
             });
         }
-        self.check_separators()?;
+        Name::SEPARATORS.into_iter().try_for_each(|it| self.check_separator(it))?;
         Ok(self.writes)
     }
 
-    /// Fails if a user name contains `_` while a role has a prefix that contains `{user}_`. Such a prefix could then
-    /// match the keys of another user.
-    fn check_separators(&self) -> Result<(), AccessError> {
-        let has_underscore = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.as_str().contains('_') && self.user(name).is_ok());
-        let marker = format!("{USER_PLACEHOLDER}_");
+    /// Fails if a user name contains a separator such as `_` while a role has a prefix that contains `{user}_`. Such a
+    /// prefix could then match the keys of another user.
+    fn check_separator(&self, separator: char) -> Result<(), AccessError> {
+        let has_separator = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.as_str().contains(separator) && self.user(name).is_ok());
+        let marker = format!("{USER_PLACEHOLDER}{separator}");
         let is_ambiguous = |grant: &Grant| {
             String::from_utf8_lossy(grant.keys.first().as_bytes()).contains(&marker)
         };
@@ -192,14 +192,14 @@ impl Draft<'_> {
             let stored = self.store.records.keys(&range).filter_map(|key| SystemKey::of(&key));
             stored.chain(drafted()).collect::<Vec<_>>()
         };
-        let may_conflict = drafted().any(|key| has_underscore(&key) || has_marker(&key));
+        let may_conflict = drafted().any(|key| has_separator(&key) || has_marker(&key));
         if may_conflict
             && all(SystemKey::roles()).iter().any(has_marker)
-            && all(SystemKey::users()).iter().any(has_underscore)
+            && all(SystemKey::users()).iter().any(has_separator)
         {
             return Err(invalid(format!(
-                "a role has a prefix with {marker}, so the user ann would get the keys of ann_b; use \
-                 another separator, or names without _"
+                "a role has a prefix with {marker}, so the user ann would get the keys of \
+                 ann{separator}b; use another separator, or names without {separator}"
             )));
         }
         Ok(())

@@ -61,12 +61,13 @@ pub(crate) struct ParsedToken<'a> {
 impl<'a> ParsedToken<'a> {
     pub(crate) fn parse(token: &'a str) -> Option<Self> {
         let (claim, signature) = token.rsplit_once('.')?;
-        let mut parts = claim.split('.');
+        // The name may contain dots.
+        let mut parts = claim.rsplitn(3, '.');
         Some(Self {
             claim,
-            name: parts.next()?.parse().ok()?,
-            set_at: parts.next()?.parse().ok()?,
             until_ms: parts.next()?.parse().ok()?,
+            set_at: parts.next()?.parse().ok()?,
+            name: parts.next()?.parse().ok()?,
             signature: BASE64.decode(signature).ok()?,
         })
     }

@@ -82,6 +82,7 @@ pub(crate) async fn cluster(
         all["nodes"][index]["machine_address"] = health.machine_address(node).into();
     }
     all["name"] = to_json(&caller.gateway.config.cluster_name);
+    all["user"] = to_json(client.acts_for().as_ref().and_then(|who| Some(who.name()?.as_str())));
     all["outage"] = to_json(health.outage());
     all["events"] = recorder.events.lock().json();
     // The charts are built from metrics, which not every user may see.

@@ -13,9 +13,11 @@ const USER_BYTES_MAX: usize = 25;
 /// The number of hexadecimal digits at the end of a mapped name.
 const HASH_DIGITS: usize = 12;
 
-/// Returns the user for a login name. A valid user name maps to itself, unless it is reserved.
+/// Returns the user for a login name. A valid user name maps to itself, unless it is reserved or contains `.` or `@`.
+/// Devices in the backups of 1.x have derived names for such logins.
 pub(crate) fn user_of(login: &str) -> Name {
-    login.parse().ok().filter(|name| !is_reserved(name)).unwrap_or_else(|| derived(login))
+    let is_own = |name: &Name| !is_reserved(name) && !login.contains(['.', '@']);
+    login.parse().ok().filter(is_own).unwrap_or_else(|| derived(login))
 }
 
 /// Returns a short name that consists of the first letters and digits of `login`, followed by a hash of all of it.

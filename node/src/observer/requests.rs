@@ -66,6 +66,7 @@ impl Driver {
                 KvResponse::RevisionAt(self.reader().revision_at(&author.who, time))
             }
             KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
+            KvRequest::Whoami { .. } => KvResponse::Whoami(self.reader().whoami(&author.who)),
             KvRequest::Quotas { keys, .. } => {
                 KvResponse::Quotas(self.reader().quotas(&author.who, &keys))
             }

@@ -15,7 +15,7 @@ use quorate_protocol::command::{CommandError, Range};
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{
     Cursors, KvResponse, NodeStatus, PermissionsReply, Principals, QUOTA_PAGE_MAX, QuotaPage,
-    Refused,
+    Refused, WhoAmI,
 };
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::settings::Settings;
@@ -107,6 +107,21 @@ impl<'a> Reader<'a> {
     pub(crate) fn quotas(&self, who: &Principal, keys: &Range) -> Result<QuotaPage, Refused> {
         let store = self.store_for(who, Action::Administer)?;
         Ok(QuotaPage(store.quotas_in(keys).take(QUOTA_PAGE_MAX).cloned().collect()))
+    }
+
+    /// A user may have thousands of grants, so the cost is charged to the user, as for a read.
+    pub(crate) fn whoami(&mut self, who: &Principal) -> Result<Box<WhoAmI>, Refused> {
+        let store = self.store_for(who, Action::Inquire)?;
+        self.waiting.shares.admit(store, who, self.now)?;
+        let permissions = store.permissions(who)?;
+        let ranges = permissions.parts_of(&Range::all(), |_| true);
+        let quotas = ranges.iter().flat_map(|range| store.quotas_in(range));
+        let mut quotas: Vec<_> = quotas.take(QUOTA_PAGE_MAX).cloned().collect();
+        quotas.dedup();
+        self.waiting.shares.charge_list(store, who, (ranges.len() + quotas.len(), 0), self.now);
+        let user = who.name().cloned();
+        let roles = user.as_ref().and_then(|it| store.user(it)).unwrap_or_default().roles;
+        Ok(Box::new(WhoAmI { user, roles, permissions, quotas: QuotaPage(quotas) }))
     }
 
     pub(crate) fn permissions(

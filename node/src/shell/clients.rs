@@ -171,6 +171,7 @@ impl Clients {
                 | KvRequest::Leases { .. }
                 | KvRequest::Cursors { .. }
                 | KvRequest::Quotas { .. }
+                | KvRequest::Whoami { .. }
                 | KvRequest::ReadShards { .. }
         );
         let (has_room, bytes) = caller.room_and_bytes();

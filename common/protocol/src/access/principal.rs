@@ -25,6 +25,9 @@ pub const NAME_BYTES_MAX: usize = 32;
 pub struct Name(Key);
 
 impl Name {
+    /// The characters that a name may contain, unless a role uses them as a separator after the name.
+    pub const SEPARATORS: [char; 3] = ['_', '.', '@'];
+
     #[must_use]
     pub fn root() -> Self {
         Self(ROOT.into())
@@ -46,8 +49,7 @@ impl Name {
         std::str::from_utf8(self.0.as_bytes()).expect("a name is ASCII")
     }
 
-    /// Returns whether this byte is a letter, a digit or `-`. A name may also contain `_`, unless a role uses it as a
-    /// separator.
+    /// Returns whether this byte is a letter, a digit or `-`. A name may also contain [separators](Self::SEPARATORS).
     #[must_use]
     pub fn may_contain(byte: u8) -> bool {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
@@ -60,14 +62,16 @@ impl TryFrom<Key> for Name {
     fn try_from(name: Key) -> Result<Self, String> {
         let bytes = name.as_bytes();
         let has_length = (1..=NAME_BYTES_MAX).contains(&bytes.len());
-        let has_dash_at_end = bytes.starts_with(b"-") || bytes.ends_with(b"-");
-        let is_allowed = |byte: &u8| Self::may_contain(*byte) || *byte == b'_';
-        if has_length && !has_dash_at_end && bytes.iter().all(is_allowed) {
+        let mut ends = bytes.first().into_iter().chain(bytes.last());
+        let has_plain_ends = ends.all(|byte| !b"-.@".contains(byte));
+        let is_allowed =
+            |byte: &u8| Self::may_contain(*byte) || Self::SEPARATORS.contains(&char::from(*byte));
+        if has_length && has_plain_ends && bytes.iter().all(is_allowed) {
             return Ok(Self(name));
         }
         Err(format!(
-            "'{name}' is not a valid name; use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, _ \
-             and -"
+            "'{name}' is not a valid name; use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, _, \
+             -, . and @, with none of the last three at either end"
         ))
     }
 }
@@ -361,7 +365,9 @@ mod tests {
 
     #[test]
     fn an_invalid_name_is_not_even_decoded() {
-        for name in ["", "-a", "a-", "Ann", "a\nforged", "a/b", &"a".repeat(NAME_BYTES_MAX + 1)] {
+        for name in
+            ["", "-a", "a-", "..", "a@", "Ann", "a\nforged", "a/b", &"a".repeat(NAME_BYTES_MAX + 1)]
+        {
             assert!(name.parse::<Name>().is_err(), "{name}");
             let encoded = postcard::to_stdvec(&Key::from(name)).unwrap();
             assert!(postcard::from_bytes::<Name>(&encoded).is_err(), "{name}");

@@ -219,6 +219,28 @@ impl Permissions {
         self.any(|grant| grant.write && grant.keys.covers(range) && !range.first().is_system())
     }
 
+    /// Returns the parts of a range that the grants which satisfy `test` cover, in key order. The parts do not overlap,
+    /// and a single grant covers each.
+    pub fn parts_of(&self, range: &Range, test: impl Fn(&Grant) -> bool) -> Vec<Range> {
+        let Self::Granted(grants) = self else { return vec![range.clone()] };
+        let mut covering: Vec<_> = grants.iter().filter(|it| test(it)).map(|it| &it.keys).collect();
+        covering.sort_by_key(|keys| keys.first());
+        let mut parts = Vec::new();
+        let mut from = range.first().clone();
+        for keys in covering {
+            // `None` is the end of all keys.
+            let end = keys.end().into_iter().chain(range.end()).min();
+            let part = Range::Span(keys.first().clone().max(from.clone()), end.clone());
+            if part.is_empty() {
+                continue;
+            }
+            parts.push(if let Range::Key(_) = keys { keys.clone() } else { part });
+            let Some(end) = end else { break };
+            from = end;
+        }
+        parts
+    }
+
     /// Returns whether any grant satisfies `test`. Always true for an administrator.
     pub fn any(&self, test: impl Fn(&Grant) -> bool) -> bool {
         match self {
@@ -231,6 +253,20 @@ impl Permissions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_readable_parts_of_a_range_do_not_overlap() {
+        let prefix = |text: &str| Range::prefix(&text.into());
+        let span = |from: &str, to: &str| Range::Span(from.into(), Some(to.into()));
+        let key = Range::Key("k".into());
+        let all = [prefix("b/"), prefix("a/x/"), prefix("a/"), span("b/m", "c"), key.clone()];
+        let granted =
+            Permissions::Granted(all.map(|keys| Grant { keys, read: true, write: false }).into());
+        let parts = |range| granted.parts_of(&range, |it| it.read);
+        assert_eq!(parts(Range::all()), [prefix("a/"), prefix("b/"), span("b0", "c"), key]);
+        assert_eq!(parts(span("a/y", "b/c")), [span("a/y", "a0"), span("b/", "b/c")]);
+        assert_eq!(parts(prefix("d")), []);
+    }
 
     #[test]
     fn a_system_key_is_recognized() {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::lists::{
     CursorCounts, Cursors, PRINCIPALS_MAX, PermissionsReply, Principals, QUOTA_PAGE_MAX, QuotaPage,
+    WhoAmI,
 };
 pub use self::status::{
     DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers, StateMemory,
@@ -84,6 +85,8 @@ pub trait Kv {
     /// Runs a linearizable read of several shards for the caller, who may be too far away to find a moment without
     /// writes. After a refusal, the caller reads the shards itself. Since protocol version 22.
     async fn read_shards(txn: Txn, user: Option<Principal>) -> Result<Box<ShardsRead>, Refused>;
+    /// Describes the caller, on any node.
+    async fn whoami(user: Option<Principal>) -> Result<Box<WhoAmI>, Refused>;
 }
 
 /// The consistency of a read.
@@ -304,6 +307,7 @@ impl KvRequest {
             | Self::Quotas { user, .. }
             | Self::ReadShards { user, .. }
             | Self::Shard { user }
+            | Self::Whoami { user }
             | Self::Pause { user, .. }
             | Self::Metrics { user } => user.take(),
             _ => None,
@@ -345,6 +349,7 @@ impl KvRequest {
             Self::Leases { .. } => KvResponse::Leases(LeasesReply::Refused(why)),
             Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
+            Self::Whoami { .. } => KvResponse::Whoami(Err(why)),
             Self::Quotas { .. } => KvResponse::Quotas(Err(why)),
             Self::ReadShards { .. } => KvResponse::ReadShards(Err(why)),
             Self::Permissions { .. } => KvResponse::Permissions(Err(why)),
@@ -372,6 +377,7 @@ impl KvResponse {
             | Self::RevisionAt(Err(why))
             | Self::Cursors(Err(why))
             | Self::Quotas(Err(why))
+            | Self::Whoami(Err(why))
             | Self::ReadShards(Err(why))
             | Self::Permissions(Err(why))
             | Self::Shard(Err(why))

@@ -43,7 +43,7 @@ use tokio_util::either::Either;
 
 use crate::sync::{Mutex, MutexGuard};
 use crate::tls::record_stream::RecordStream;
-use quorate_protocol::access::{Principal, Proof, Serial};
+use quorate_protocol::access::{Name, Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
 
 /// The certificate of the cluster's authority.
@@ -519,10 +519,31 @@ pub(crate) fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, S
     }
     let owner =
         certificate.valid_dns_names().find_map(|name| match name.strip_suffix(USER_SUFFIX) {
-            Some(user) => Some(Principal::user(user.parse().ok()?, Proof::Certificate(serial))),
+            Some(user) => Some(Principal::user(user_of_labels(user)?, Proof::Certificate(serial))),
             None => (name == MACHINE_NAME).then_some(Principal::Machine),
         });
     Some((owner?, serial))
+}
+
+/// Returns the DNS name that identifies a user in a certificate. A name with `.` or `@` may be no valid DNS name, so it
+/// becomes one label of two hexadecimal digits for each byte.
+#[must_use]
+pub fn dns_name_of(user: &Name) -> String {
+    if !user.as_str().contains(['.', '@']) {
+        return format!("{user}{USER_SUFFIX}");
+    }
+    let labels: Vec<_> = user.as_str().bytes().map(|byte| format!("{byte:02x}")).collect();
+    labels.join(".") + USER_SUFFIX
+}
+
+/// The inverse of [`dns_name_of`], for a DNS name without its suffix.
+fn user_of_labels(labels: &str) -> Option<Name> {
+    if !labels.contains('.') {
+        return labels.parse().ok();
+    }
+    let letters = labels.split('.').map(|label| u8::from_str_radix(label, 16).ok().map(char::from));
+    let name = letters.collect::<Option<String>>()?;
+    name.parse().ok().filter(|_| name.contains(['.', '@']))
 }
 
 fn serial_of(certificate: &webpki::EndEntityCert<'_>) -> Serial {

@@ -42,6 +42,7 @@ impl Traced for KvRequest {
             Self::RevisionAt { .. } => "store.revision_at",
             Self::Metrics { .. } => "store.metrics",
             Self::Cursors { .. } => "store.cursors",
+            Self::Whoami { .. } => "store.whoami",
             Self::Quotas { .. } => "store.quotas",
             Self::Permissions { .. } => "store.permissions",
             Self::Settings {} => "store.settings",

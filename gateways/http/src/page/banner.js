@@ -19,6 +19,8 @@ export function showCluster(cluster) {
   $('name').textContent = name
   $('name').title = cluster.cluster ? `Cluster id ${cluster.cluster}` : name
   $('name').hidden = !name
+  $('user').textContent = cluster.user ?? ''
+  $('user').hidden = !cluster.user
   const [worst, ...others] = cluster.findings.filter(finding => finding.severity !== 'advice').map(explain)
   if (cluster.serves && worst) {
     show('warn', 'Needs attention', 'The cluster is available, but needs attention', worst, others)

@@ -35,9 +35,10 @@ function isInternal(key, lease) {
 // list omits internal keys, and folders that contain nothing else.
 export async function level(prefix, withInternal) {
   const entries = []
-  let from = prefix, hidden = 0
+  let from = prefix, hidden = 0, partial = false
   while (entries.length <= ENTRIES_MAX) {
     const page = await read(`kv?prefix=${encode(prefix)}&from=${encode(from)}&keys_only=true&limit=${PAGE_KEYS}`)
+    partial ||= page.partial
     for (const item of page.items) {
       const whole = keyOf(item)
       if (!withInternal && hidden < HIDDEN_MAX && isInternal(whole, item.lease)) {
@@ -47,12 +48,12 @@ export async function level(prefix, withInternal) {
       const slash = whole.indexOf('/', prefix.length), folder = slash >= 0, key = folder ? whole.slice(0, slash + 1) : whole
       if (entries.at(-1)?.key !== key) entries.push({ key, folder, name: textOfKey(key.slice(prefix.length)) })
     }
-    if (!page.next) return { entries: entries.slice(0, ENTRIES_MAX), more: entries.length > ENTRIES_MAX, hidden: hidden > 0 }
+    if (!page.next) return { entries: entries.slice(0, ENTRIES_MAX), more: entries.length > ENTRIES_MAX, hidden: hidden > 0, partial }
     // If the page ends in a folder that is already listed, skip the rest of the folder. The digit 0 is the byte after the slash.
     const lastKey = keyOf(page.items.at(-1)), listed = entries.at(-1)
     from = listed?.folder && lastKey.startsWith(listed.key) ? listed.key.slice(0, -1) + '0' : lastKey + '\0'
   }
-  return { entries: entries.slice(0, ENTRIES_MAX), more: true, hidden: hidden > 0 }
+  return { entries: entries.slice(0, ENTRIES_MAX), more: true, hidden: hidden > 0, partial }
 }
 
 function itemOf(change, charsMax) {

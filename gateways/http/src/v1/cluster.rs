@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_admin::Usage;
 use quorate_admin::health::{Health, ShardsHealth};
+use quorate_client::router::ReadOptions;
 use quorate_gateway::{Credentials, PAGE_BYTES};
 use quorate_protocol::metrics::now_ms;
 use serde::Serialize;
@@ -36,6 +37,20 @@ pub(super) async fn status(
     let usage = Usage::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
     let shards = ShardsHealth::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
     Ok(respond(&usage.status_json(&health, shards.as_ref())))
+}
+
+/// Read your own name, permissions and quotas
+///
+/// The response is the same as the output of `quorate whoami --json`.
+#[utoipa::path(get, path = "/v1/whoami", tag = "Cluster",
+    responses((status = 200, description = "The caller's description.", body = Object)),
+)]
+pub(super) async fn whoami(
+    caller: HttpCaller,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    Ok(respond(&quorate_admin::whoami::json(&caller.client.whoami(ReadOptions::default()).await?)))
 }
 
 #[derive(Serialize, ToSchema)]

@@ -57,11 +57,14 @@ struct Page {
     /// The position of this list in the history. Pass it as `after` to a watch with the same prefix
     /// to receive all later changes.
     position: String,
+    /// Whether the list omits keys of the prefix that the user may not read. Check the first page.
+    partial: bool,
 }
 
 /// List keys
 ///
-/// All pages come from the same snapshot, which is taken when the first page is read.
+/// All pages come from the same snapshot, which is taken when the first page is read. The list
+/// has only the keys that the user may read, and fails only if the user may read none of the prefix.
 #[utoipa::path(get, path = "/v1/kv", tag = "Keys",
     params(ListParameters),
     responses(
@@ -93,13 +96,16 @@ pub(super) async fn list(
         Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
     let options = read_options(level);
     let keys_only = is_set(keys_only);
+    let listing = |get, options| Listing::new(client, get, options).readable_part_of(whole.clone());
+    let mut partial = false;
     let mut position = match page {
         Some(page) => StreamPosition::decode(&page, scope)?,
         None => {
             // Take the snapshot of the whole prefix, so that a watch can continue from it.
             let get = Get { limit: Some(0), at: at.map(|it| it.0), ..Get::of(whole.clone()) };
-            let mut listing = Listing::new(client, get, options);
+            let mut listing = listing(get, options);
             listing.next().await?;
+            partial = listing.is_partial();
             let newest = listing.first().expect("a page was read").result.revision;
             StreamPosition::new(scope, listing.cut(), at.map_or(newest, |it| it.0))
         }
@@ -110,10 +116,10 @@ pub(super) async fn list(
     let (items, has_more) = if get.range.is_empty() {
         (Vec::new(), false)
     } else if client.is_sharded() {
-        read_page(Listing::new(client, get, options).as_of(position.cut())).await?
+        read_page(listing(get, options).as_of(position.cut())).await?
     } else {
         let at = position.unsharded_revision()?;
-        read_page(Listing::new(client, Get { at: Some(at), ..get }, options.at_least(at))).await?
+        read_page(listing(Get { at: Some(at), ..get }, options.at_least(at))).await?
     };
     let moment = position.encode();
     position.next_key = items.last().filter(|_| has_more).map(|last| last.key.successor());
@@ -121,7 +127,7 @@ pub(super) async fn list(
     let bytes = items.iter().map(command::Item::bytes).sum();
     let items = move || items.iter().map(|item| Item::new(item, !keys_only)).collect();
     Ok(caller
-        .convert(bytes, move || respond(&Page { items: items(), next, position: moment }))
+        .convert(bytes, move || respond(&Page { items: items(), next, position: moment, partial }))
         .await)
 }
 

@@ -60,6 +60,7 @@ impl Api {
             .routes(routes!(locks::holder, locks::lock, locks::unlock))
             .routes(routes!(locks::leader, locks::elect, locks::resign))
             .routes(routes!(cluster::status))
+            .routes(routes!(cluster::whoami))
             .split_for_parts();
         let (without_login, more) =
             OpenApiRouter::new().routes(routes!(cluster::token)).split_for_parts();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Denial, Permissions, Principal};
+use crate::access::{Denial, Name, Permissions, Principal, ROLES_MAX};
 use crate::command::{CURSORS_MAX, CursorInfo, Pacing};
 use crate::ids::Revision;
 use crate::list;
@@ -16,6 +16,18 @@ pub const QUOTA_PAGE_MAX: usize = 2_048;
 pub struct QuotaPage(
     #[serde(deserialize_with = "list::at_most::<_, _, QUOTA_PAGE_MAX>")] pub Vec<QuotaUsage>,
 );
+
+/// A caller's description of itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WhoAmI {
+    /// `None` for a caller that is not a user.
+    pub user: Option<Name>,
+    #[serde(deserialize_with = "list::at_most::<_, _, ROLES_MAX>")]
+    pub roles: Vec<Name>,
+    pub permissions: Permissions,
+    /// The first quotas on keys that the caller has a permission for, with their usage in this shard.
+    pub quotas: QuotaPage,
+}
 
 /// The answer to a request for cursors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -79,6 +79,7 @@ function open(root, parameters) {
     shownTree = state
     const focused = document.activeElement.dataset.id
     tree.replaceChildren(drawLevel(level, typed))
+    if (level.partial) tree.append(h('p.note', 'Only the keys that you may read are shown.'))
     if (focused) [...tree.querySelectorAll('button')].find(it => it.dataset.id === focused)?.focus({ preventScroll: true })
   }
 
