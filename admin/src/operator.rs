@@ -96,8 +96,8 @@ impl NodeReport {
 
 /// The result of probing an address.
 enum Probed {
-    Server(ServerStatus),
-    Node(Result<NodeStatus, String>, BTreeMap<NodeId, String>),
+    Server(Box<ServerStatus>),
+    Node(Result<Box<NodeStatus>, String>, BTreeMap<NodeId, String>),
     Silent(CallError),
 }
 
@@ -159,13 +159,13 @@ impl<'a> Operator<'a> {
                 match answer.of_cluster(&address, self.links().cluster()) {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
-                        servers.push((address, status));
+                        servers.push((address, *status));
                     }
                     Probed::Node(status, nodes) => {
                         servers_of_nodes.extend(status.iter().flat_map(|it| it.servers.0.clone()));
                         let offset = status.iter().map(|it| clock_offset(it, began_ms, ended_ms));
                         clock_offsets_ms.extend(offset.map(|ms| (address.clone(), ms)));
-                        statuses.insert(address, status);
+                        statuses.insert(address, status.map(|status| *status));
                         add_named(&mut named, nodes);
                     }
                     Probed::Silent(_) if other_servers.contains(&address) => {}
@@ -239,7 +239,7 @@ impl<'a> Operator<'a> {
         if !is_node {
             let server = RegistryClient::from(links.registry(address));
             match server.status(until(deadline)).await.map_err(unwrap_error) {
-                Ok(status) => return Probed::Server(status),
+                Ok(status) => return Probed::Server(Box::new(status)),
                 Err(CallError::Rejected(ConnectError::NotServed { .. })) => {}
                 Err(error) => return Probed::Silent(error),
             }
@@ -249,7 +249,7 @@ impl<'a> Operator<'a> {
         let (status, found) = futures::join!(node.status(until(deadline)), found);
         let status = match status.map_err(unwrap_error) {
             Err(error) if is_rejection(&error) => return Probed::Silent(error),
-            status => status.map(|status| *status).map_err(|error| explain(&error)),
+            status => status.map_err(|error| explain(&error)),
         };
         let nodes = found.map(|found| found.nodes).unwrap_or_default();
         Probed::Node(status, nodes.into_iter().collect())

@@ -117,6 +117,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Upgrade { command: UpgradeCommand::Finish, operator } => {
             client(&operator.connect, upgrade::finish(&operator))
         }
+        Command::Purge(args) => client(&args.operator.connect, admin::purge::purge(&args)),
         Command::Rebuild(args) => client(&args.operator.connect.clone(), recovery::rebuild(args)),
         Command::AbandonData { yes, operator } => {
             client(&operator.connect, recovery::abandon_data(yes, &operator))

@@ -12,5 +12,6 @@ pub(crate) mod machine;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;
+pub(crate) mod purge;
 pub(crate) mod quotas;
 pub(crate) mod certs;

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_admin::health::Health;
-use quorate_admin::json::RangeFields;
 use quorate_admin::users::change_access;
 use quorate_admin::whoami::GrantJson;
 use quorate_admin::{Access, Operator};

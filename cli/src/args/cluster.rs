@@ -1,6 +1,7 @@
 //! Arguments of the commands that run and administer a cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand, value_parser};
@@ -10,7 +11,9 @@ use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
-use quorate_cli_common::args::{ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_node};
+use quorate_cli_common::args::{
+    ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_duration, parse_node,
+};
 
 /// Options of a process that has a node: the endpoints that it offers to clients, and the size of its log segments.
 #[derive(Debug, Args)]
@@ -246,4 +249,19 @@ pub(crate) enum UpgradeCommand {
     /// Switch to the newest state machine version that all nodes support. After this, machines can no longer be
     /// downgraded to the previous release
     Finish,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Purge {
+    /// The maximum time to wait for the readers of cursors, and then for the nodes
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
+    pub(crate) wait: Duration,
+    /// After --wait, drop the history even if a cursor needs it. The reader of that cursor loses changes
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) operator: OperatorArgs,
 }

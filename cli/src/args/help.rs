@@ -23,7 +23,7 @@ pub(super) const GROUPS: [(&str, &str); 9] = [
     ("Byzantine fault tolerance", "ledger"),
     (
         "Connections, security and access control",
-        "context whoami certs auth user role quota device",
+        "context whoami certs auth user role quota device purge",
     ),
     ("Tools", "run sleep trace bench completions manual help"),
 ];

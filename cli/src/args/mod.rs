@@ -43,7 +43,8 @@ pub(crate) use at::At;
 pub(crate) use backup::{Backup, FromEtcd, Restore};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    MachineCommand, Node, NodeOptions, Observe, Ready, Rebuild, Serve, Server, UpgradeCommand,
+    MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Rebuild, Serve, Server,
+    UpgradeCommand,
 };
 pub(crate) use data::{
     Add, CursorCommand, Data, Delete, Elect, Expire, History, Keep, KeyArgs, LeaseCommand,
@@ -173,6 +174,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
+    /// Erase old values from all disks, such as a secret that was stored by mistake
+    ///
+    /// Delete or overwrite the key first. This command then drops the history of all keys, and waits until every node
+    /// has rewritten its files. It exits with 7 if a node has not done so. It does not reach backups.
+    Purge(Purge),
     /// Diagnose common problems and suggest fixes
     ///
     /// Exits with 5 if the cluster is unavailable, and with 7 if another problem needs attention.

@@ -395,9 +395,9 @@ impl Changes {
         last_dropped.unwrap_or_default().max(self.oldest)
     }
 
-    /// Returns the first change that a snapshot's history includes.
-    pub(crate) fn first_of_whole_revision(&self) -> ChangeSeq {
-        ChangeSeq(self.first.0 + self.count_through(self.freed) as u64)
+    /// Returns the first change that a snapshot's history includes. It is later than the revision `after`.
+    pub(crate) fn first_of_whole_revision(&self, after: Revision) -> ChangeSeq {
+        ChangeSeq(self.first.0 + self.count_through(self.freed.max(after)) as u64)
     }
 }
 

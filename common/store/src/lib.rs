@@ -76,6 +76,7 @@
 //! * `apply`: applies one entry, from the session check to the result.
 //! * `permissions`, `users`: permission checks; changes to users and roles.
 //! * `cursors`: named watch positions.
+//! * `purge`: removes old values from all later snapshots.
 //! * `hooks`: the points at which `apply` and `execution` call `shard`.
 //! * `shard`: a shard's state besides its keys: ownership, prepared transactions, decisions and moves.
 //! * `shares`: tracks the work of each user, and throttles expensive users.
@@ -101,6 +102,7 @@ mod permissions;
 mod users;
 mod cursors;
 mod pacing;
+mod purge;
 mod hooks;
 mod prepared;
 mod shard;
@@ -124,6 +126,7 @@ pub use leases::Lease;
 pub use load::{BadSnapshot, Loading};
 pub use pacing::{HistoryRoom, history_bytes_of};
 pub use permissions::Action;
+pub use purge::LastPurge;
 pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
 pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};

@@ -301,6 +301,31 @@ impl Sessions {
         }
     }
 
+    /// Drops the results that contain stored keys and values. A retry of such a request has an unknown outcome.
+    pub(crate) fn drop_values(&mut self) {
+        fn has_items(result: &OperationResult) -> bool {
+            match result {
+                OperationResult::Get(got) => !got.items.is_empty(),
+                OperationResult::Put { previous } => previous.is_some(),
+                OperationResult::Delete { previous, .. } => !previous.is_empty(),
+                OperationResult::Txn { results, .. } => results.iter().any(has_items),
+                OperationResult::Publish | OperationResult::Cursor(_) | OperationResult::Add(_) => {
+                    false
+                }
+            }
+        }
+        let must_go = |stored: &StoredAnswer| matches!(&stored.answer, Answer::Txn(it) if it.results.iter().any(has_items));
+        for session in
+            self.clients.values_mut().filter(|it| it.answers.values().any(|it| must_go(it)))
+        {
+            let session = Arc::make_mut(session);
+            for (request, stored) in session.answers.extract_if(.., |_, it| must_go(it)) {
+                session.dropped = session.dropped.max(Some(request));
+                self.accounts.remove(&stored);
+            }
+        }
+    }
+
     /// Whether a client has a session that belongs to a user.
     pub(crate) fn is_owned(&self, client: ClientId) -> bool {
         self.clients.get(&client).is_some_and(|session| session.owner.is_some())

@@ -222,13 +222,14 @@ impl Store {
         }
         let id = self.next_snapshot;
         self.next_snapshot = SnapshotId(id.0 + 1);
+        let purged = self.last_purge().map_or(Revision(0), |purge| purge.through);
         let head = Head {
             applied: self.applied,
             incarnation: self.incarnation,
             revision: self.revision,
             oldest: self.changes.oldest(),
             oldest_time: self.changes.oldest_time(),
-            first_change: self.changes.first_of_whole_revision(),
+            first_change: self.changes.first_of_whole_revision(purged),
             session_limits: self.sessions.limits(),
             forgotten: self.sessions.forgotten(),
             keys: self.records.len() as u64,

@@ -4,15 +4,17 @@
 //! checkpoint. The current size would not do: with small values, the state grows more than twice as fast as the log, so
 //! a growing store would never be saved. Some nodes wait until three quarters, so that checkpoints are staggered.
 //!
-//! The log keeps every entry that the newest checkpoint lacks, plus a tail for lagging members.
+//! The log keeps every entry that the newest checkpoint lacks, plus a tail for lagging members. After a purge, a
+//! checkpoint is due at once, and the log keeps no older tail.
 
 use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{SnapshotId, Store};
 
 use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, QueuedEvent};
 use crate::core::event::Event;
-use crate::log::Retention;
+use crate::log::{PurgeProgress, Retention};
 
 /// The minimum amount of log that triggers a checkpoint.
 const LOG_BYTES_MIN: u64 = 64 << 20;
@@ -31,9 +33,16 @@ pub(super) struct Checkpoints {
     /// The size of the state when the last checkpoint started.
     state_bytes: usize,
     checked_at: Moment,
+    /// The log's last report on a purge.
+    pub(super) purge: Option<PurgeProgress>,
 }
 
 impl Checkpoints {
+    /// Returns the revision of the last purge that is complete on disk.
+    pub(super) fn purged(&self) -> Revision {
+        if let Some(PurgeProgress::Done(revision)) = self.purge { revision } else { Revision(0) }
+    }
+
     pub(super) fn after_loading(store: &Store) -> Self {
         Self { state_bytes: store.bytes(), ..Self::default() }
     }
@@ -50,14 +59,17 @@ impl Driver {
         let settings = self.node.settings();
         let keep =
             Retention { tail_bytes: settings.log_tail_bytes, bytes_max: settings.log_bytes_max };
-        if self.log_bytes <= keep.tail_bytes {
-            return;
-        }
         let durable = self.node.replica().durable_applied().index;
         // Nodes that fetch our snapshot need the entries after it. Keep those, up to half of the log's limit.
         let pinned = self.transfers.pinned().filter(|_| self.log_bytes <= keep.bytes_max / 2);
         let through = pinned.map_or(durable, |entry_id| entry_id.index.min(durable));
-        self.out.push(Output::Log(LogJob::Shorten { through, keep }));
+        let purge = self.store.as_ref().and_then(Store::last_purge).map(|purge| purge.revision);
+        if let Some(revision) = purge.filter(|it| *it != self.checkpoints.purged()) {
+            self.out.push(Output::Log(LogJob::Purge { revision, through }));
+        }
+        if self.log_bytes > keep.tail_bytes {
+            self.out.push(Output::Log(LogJob::Shorten { through, keep }));
+        }
     }
 
     fn save_if_due(&mut self) {
@@ -70,8 +82,12 @@ impl Driver {
         // busy with a checkpoint does not delay it.
         let turn = self.node.node().map_or(0, |node| u64::from(node.0 % 3));
         let due_at = (earliest + turn * earliest / 4).min(log_bytes_max / 2);
-        let is_due = self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
-        let is_new = applied > self.node.replica().durable_applied();
+        let durable = self.node.replica().durable_applied();
+        let ends_purge = matches!(self.checkpoints.purge, Some(PurgeProgress::NeedsCheckpoint(needed))
+            if durable.index < needed && needed <= applied.index);
+        let is_due =
+            ends_purge || self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
+        let is_new = applied > durable;
         if !is_due || !is_new || self.checkpoints.saving.is_some() || self.transfers.is_copying() {
             return;
         }

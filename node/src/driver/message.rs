@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_coordinator::event::{self as coordination, Sequence};
 use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -16,7 +16,7 @@ use quorate_protocol::view::Directory;
 use quorate_store::{Part, Store};
 
 use crate::core::event::{CallId, Event, Ticket};
-use crate::log::{LogOp, Retention};
+use crate::log::{LogOp, PurgeProgress, Retention};
 
 /// A call to a node.
 #[derive(Clone, Debug)]
@@ -68,6 +68,8 @@ pub enum Input {
         /// The current size of the log.
         bytes: u64,
     },
+    /// A step of a purge has finished.
+    LogPurged(PurgeProgress),
     /// A read of the log has finished. `batch` is `None` if the entries could not be read.
     LogRead { then: ReadPurpose, batch: Option<Bytes> },
     /// The result of a step of the checkpoint with this number.
@@ -120,6 +122,8 @@ pub enum LogJob {
     Read { after: Index, bytes_max: usize, then: ReadPurpose },
     /// Shorten the log, up to this entry at most. Answered by `LogChanged`.
     Shorten { through: Index, keep: Retention },
+    /// Continue a purge, and drop entries up to `through` at most. Answered by `LogPurged`, and then `LogChanged`.
+    Purge { revision: Revision, through: Index },
 }
 
 /// The result of a step of a checkpoint.

@@ -218,6 +218,7 @@ impl Driver {
                     .extend(persisted.map(|ticket| QueuedEvent::Node(Event::Persisted(ticket))));
                 self.work.extend(dropped.map(|base| QueuedEvent::Node(Event::LogDropped(base))));
             }
+            Input::LogPurged(progress) => self.checkpoints.purge = Some(progress),
             Input::LogRead { then, batch } => self.log_read(then, batch),
             Input::CheckpointReply(number, outcome) => self.checkpoint_answered(number, outcome),
             Input::Heard(event) => self.work.push_back(QueuedEvent::Node(event)),

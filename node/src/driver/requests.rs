@@ -279,6 +279,7 @@ impl Driver {
             position: replica.position(),
             applied: replica.applied(),
             durable_applied: replica.durable_applied(),
+            purged: self.checkpoints.purged(),
             lost_data: replica.lost_data(),
             needs_snapshot: !replica.has_state(),
             suspects: self.node.detector().suspected(self.now, self.node.settings()),

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::ids::{DiskId, Index};
+use quorate_protocol::ids::{DiskId, Index, Revision};
 
 use super::epoch_index::EpochIndex;
 use super::error::OpenError;
@@ -14,7 +14,7 @@ use super::files::{Files, LogFile};
 use super::offset_index::{Extent, OffsetIndex};
 use super::recover::{self, OpenReport, RecoveredLog, Segment};
 use super::segment::{self, FileName, SegmentHeader};
-use super::{LogOp, Meta, ReadError, Retention, frame, group, state};
+use super::{LogOp, Meta, PurgeProgress, ReadError, Retention, frame, group, state};
 
 /// The maximum number of dropped segments that are kept as spares for reuse. Further segments are deleted. Reuse avoids
 /// writing the blocks of a new file twice, and a busy log drops many segments at once after a checkpoint.
@@ -40,6 +40,9 @@ const TOUCH_BYTES: u64 = 256 << 10;
 
 /// The length of a segment for a single large group is rounded up to a multiple of this value.
 const ROUND_BYTES: u64 = 4096;
+
+/// The start of the name of the empty file that records a finished purge.
+const PURGED: &str = "purged-";
 
 /// Options for storing a log on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +81,8 @@ pub struct DiskLog<F: Files> {
     highest_number: u64,
     /// The numbers of the spares.
     spares: Vec<u64>,
+    /// During a purge, its revision and the number of the first segment that was started for it.
+    purging: Option<(Revision, u64)>,
     /// Set before each change and cleared when it succeeds.
     failed: bool,
 }
@@ -117,6 +122,7 @@ impl<F: Files> DiskLog<F> {
             sequence: found.sequence,
             highest_number: found.highest,
             spares: Vec::new(),
+            purging: None,
             failed: false,
         };
         if let (Some(last), Some((at, group))) = (log.segments.back(), &found.last_group) {
@@ -260,6 +266,52 @@ impl<F: Files> DiskLog<F> {
         Ok(())
     }
 
+    /// Takes the next step of the purge with this revision, which deletes every file that held entries when the purge
+    /// began. Call it again until it is done. It drops only segments whose entries are all at or below `through`.
+    ///
+    /// # Panics
+    /// Panics if `through` is beyond `durable_applied`.
+    pub fn purge(&mut self, revision: Revision, through: Index) -> io::Result<PurgeProgress> {
+        self.check_usable()?;
+        assert!(
+            through <= self.meta().durable_applied.index,
+            "only what is durably applied is dropped"
+        );
+        let marker = format!("{PURGED}{revision}");
+        let names = self.files.list()?;
+        if names.contains(&marker) {
+            return Ok(PurgeProgress::Done(revision));
+        }
+        self.failed = true;
+        if self.purging.is_none_or(|(begun, _)| begun != revision) {
+            // A reused file keeps its old bytes, so the new segment must not be one.
+            while let Some(spare) = self.spares.pop() {
+                self.files.remove(&FileName::Spare(spare).to_string())?;
+            }
+            self.start_segment(0)?;
+            self.purging = Some((revision, self.highest_number));
+        }
+        let (_, first_new) = self.purging.expect("it was just set");
+        while self.segments[0].number < first_new {
+            let last = self.index.last_within(self.segments[0].number);
+            if last.is_some_and(|last| last > through) {
+                let old = self.segments.iter().take_while(|it| it.number < first_new);
+                let needed = old.filter_map(|it| self.index.last_within(it.number)).max();
+                self.failed = false;
+                return Ok(PurgeProgress::NeedsCheckpoint(needed.unwrap_or_default()));
+            }
+            self.drop_oldest()?;
+        }
+        for name in names.iter().filter(|name| name.starts_with(PURGED)) {
+            self.files.remove(name)?;
+        }
+        self.files.create(&marker, 0)?.sync()?;
+        self.files.sync_names()?;
+        self.purging = None;
+        self.failed = false;
+        Ok(PurgeProgress::Done(revision))
+    }
+
     /// Sets invalid segments aside for the operator. Keeps only the segments from the latest corruption, so that they
     /// do not fill the disk.
     fn set_aside(&self, invalid: &[u64], others: &[FileName], damaged: bool) -> io::Result<()> {
@@ -384,7 +436,8 @@ impl<F: Files> DiskLog<F> {
     fn drop_oldest(&mut self) -> io::Result<()> {
         let Some(Segment { number, bytes, .. }) = self.segments.pop_front() else { return Ok(()) };
         self.index.drop_segments(number);
-        if bytes == self.options.segment_bytes && self.spares.len() < SPARES_MAX {
+        let is_wanted = self.spares.len() < SPARES_MAX && self.purging.is_none();
+        if bytes == self.options.segment_bytes && is_wanted {
             self.rename(FileName::Segment(number), FileName::Spare(number))?;
             self.spares.push(number);
         } else {

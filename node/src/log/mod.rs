@@ -15,6 +15,7 @@
 //! spare-000000000003.seg  a dropped segment, to be overwritten by a later one
 //! new-000000000008.seg    an unfinished file; removed at the next open
 //! lost-000000000005.seg   a segment after damage, set aside for the operator; safe to delete
+//! purged-1234             empty; records that no file is older than the purge at this revision
 //! ```
 //!
 //! Segments are created with their full length, which never changes. Dropped segments are reused, and new ones are
@@ -81,7 +82,7 @@ use std::io;
 
 use bytes::Bytes;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{Incarnation, Index};
+use quorate_protocol::ids::{Incarnation, Index, Revision};
 use serde::{Deserialize, Serialize};
 
 mod state;
@@ -161,6 +162,14 @@ pub enum ReadError {
     /// The disk failed, now or at an earlier write.
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+/// The result of a step of a [purge](disk::DiskLog::purge).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PurgeProgress {
+    /// The old segments can be dropped once a checkpoint includes this entry.
+    NeedsCheckpoint(Index),
+    Done(Revision),
 }
 
 /// Limits on how much of a log is retained.

@@ -131,7 +131,13 @@ impl Driver {
             interval = Millis(interval.0 / ACCESS_SAVE_SPEEDUP);
         }
         let is_first = *saved == EntryId::ZERO && failure.is_none();
-        let is_due = *is_wanted || self.is_stopping || is_first || self.now >= *ended_at + interval;
+        let has_purged =
+            self.store.last_purge().is_some_and(|it| it.index > saved.index) && failure.is_none();
+        let is_due = *is_wanted
+            || has_purged
+            || self.is_stopping
+            || is_first
+            || self.now >= *ended_at + interval;
         if is_due && let Some(snapshot) = self.store.snapshot() {
             self.checkpoints.writing =
                 Some(CheckpointWrite::Own(snapshot, self.store.applied(), self.store.revision()));

@@ -36,6 +36,10 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inb
                 write(&mut log, &ops).map(|()| Some(ticket))
             }
             LogJob::Shorten { through, keep } => log.shorten(through, keep).map(|()| None),
+            LogJob::Purge { revision, through } => log.purge(revision, through).map(|progress| {
+                inbox.drive(driver::Input::LogPurged(progress));
+                None
+            }),
             LogJob::Read { after, bytes_max, then } => {
                 let read = log.read(after, bytes_max);
                 if let Err(error @ ReadError::Damaged { .. }) = &read {

@@ -1,9 +1,9 @@
 //! Commands that few applications send: those of cursors and layers, and those that the coordinator must refuse.
 
 use quorate_protocol::command::{
-    Command, CursorChange, CursorName, Operation, Put, Range, SetCursor, Txn,
+    Command, CursorChange, CursorName, Operation, Purge, Put, Range, SetCursor, Txn,
 };
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Headers, Key};
 use quorate_protocol::seeded::SeededRng;
 
@@ -21,6 +21,7 @@ pub(crate) fn command(lease: Option<LeaseId>, rng: &mut SeededRng) -> Command {
         5..8 => Command::Layer { txn: layer_txn(rng), needs_room: rng.percent(50) },
         _ => rng.one_of(&[
             Command::Barrier(Box::default()),
+            Command::Purge(Purge::Finish { through: Revision(u64::MAX), force: true }),
             Command::RaiseVersion { to: u32::MAX },
             Command::Revoke { lease: LeaseId(1), granted_at: None, key: Some(Key::default()) },
             Command::Txn(set_cursor(cursor_name("quorate.reserved"), holder)),

@@ -240,4 +240,6 @@ pub enum CursorError {
          per cluster; remove some with `quorate cursor remove`"
     )]
     TooMany,
+    #[error("has not read all changes yet")]
+    Behind,
 }

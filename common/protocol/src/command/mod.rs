@@ -114,6 +114,18 @@ pub enum Command {
     Shard(Box<ShardCommand>),
     /// Changes a cursor in a way that only an administrator may.
     Cursor(Box<CursorChange>),
+    Purge(Purge),
+}
+
+/// The steps that remove old values from the state, and from the files of every node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purge {
+    /// Returns the current revision. If there are cursors, it then skips many revisions, because an idle reader moves its
+    /// cursor only when it lags.
+    Begin,
+    /// Drops the history up to a revision, and all stored results that contain values. Each node then rewrites its files.
+    /// Fails while a cursor needs that history, unless `force` is set.
+    Finish { through: Revision, force: bool },
 }
 
 impl Command {

@@ -244,6 +244,7 @@ impl Model {
             Command::Barrier(_)
             | Command::Access(_)
             | Command::Cursor(_)
+            | Command::Purge(_)
             | Command::Layer { .. }
             | Command::RaiseVersion { .. }
             | Command::SkipTo { .. } => {

@@ -8,8 +8,8 @@ use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
     Add, Answer, Barrier, Command, Compare, Cursor, CursorChange, CursorInfo, Delete, Get,
-    Lifetime, Operation, Publish, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn,
-    WatchPosition, WatchScope,
+    Lifetime, Operation, Publish, Purge, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor,
+    Target, Txn, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
@@ -506,6 +506,21 @@ impl Runner {
                     sessions: args.key("sessions")?.unwrap_or(default.sessions),
                     answer_bytes: args.key("bytes")?.unwrap_or(default.answer_bytes),
                 });
+            }
+            "begin-purge" => output = self.apply(Command::Purge(Purge::Begin)),
+            "purge" => {
+                let step = Purge::Finish { through: args.take()?, force: args.flag("force") };
+                output = self.apply(Command::Purge(step));
+            }
+            "grep" => {
+                let word: String = args.take()?;
+                let id = self.store.snapshot().ok_or("not now")?;
+                let mut bytes = Vec::new();
+                while let Some(part) = self.store.part(id, 1) {
+                    part.encode(&mut bytes);
+                }
+                let is_found = bytes.windows(word.len()).any(|it| it == word.as_bytes());
+                output = format!("a snapshot {} it\n", if is_found { "has" } else { "lacks" });
             }
             "keep-for-watchers" => self.store.keep_for_watchers(args.take()?),
             "free" => self.store.free_history(),

@@ -26,6 +26,7 @@ impl Traced for KvRequest {
                 Command::Grant { .. } => "store.grant",
                 Command::Revoke { .. } => "store.revoke",
                 Command::Compact { .. } | Command::Shrink { .. } => "store.compact",
+                Command::Purge(_) => "store.purge",
                 Command::Access(_) => "store.access",
                 Command::Cursor(_) => "store.cursor",
                 Command::SkipTo { .. } => "store.skip_to",

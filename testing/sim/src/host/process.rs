@@ -444,6 +444,14 @@ impl Process {
                         read => self.take(now, Input::LogRead { then, batch: read.ok() }, checks),
                     }
                 }
+                LogJob::Purge { revision, through } => match self.log.purge(revision, through) {
+                    Ok(progress) => {
+                        self.take(now, Input::LogPurged(progress), checks);
+                        self.log_changed(now, None, checks);
+                        self.out.push(Out::Count("step of a purge"));
+                    }
+                    Err(why) => return self.fail(format!("the log cannot be purged: {why}")),
+                },
                 LogJob::Shorten { through, keep } => match self.log.shorten(through, keep) {
                     Ok(()) => self.log_changed(now, None, checks),
                     Err(why) => self.fail(format!("the log cannot be shortened: {why}")),

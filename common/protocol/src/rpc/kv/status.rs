@@ -52,6 +52,8 @@ pub struct NodeStatus {
     pub revision: Revision,
     /// The last entry in a checkpoint on disk.
     pub durable_applied: EntryId,
+    /// The revision of the last purge for which the node has rewritten its files.
+    pub purged: Revision,
     /// Whether the node lost data that it had acknowledged.
     pub lost_data: bool,
     /// Whether the node's state is being replaced because it is missing or differs from the majority's.

@@ -16,7 +16,7 @@ use quorate_protocol::access::{
 };
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
-    CommandError, LEASES_OF_USER_MAX, Operation, SCANNED_BYTES_MAX, STATE_MACHINE_VERSION,
+    CommandError, LEASES_OF_USER_MAX, Operation, Purge, SCANNED_BYTES_MAX, STATE_MACHINE_VERSION,
     STATE_MACHINE_VERSION_MIN, USER_KEYS_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
@@ -101,7 +101,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 53;
+const KINDS: usize = 55;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -140,6 +140,8 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::RaiseVersion { .. } => vec![5],
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
+        Command::Purge(Purge::Begin) => vec![53],
+        Command::Purge(Purge::Finish { .. }) => vec![54],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
         Command::Shard(command) => vec![31 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
