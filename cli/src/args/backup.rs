@@ -12,7 +12,8 @@ use super::shared::{Common, Holding, Via};
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// The file to write, or `-` for standard output
+    /// The file to write, or `-` for standard output. `export` also takes a directory, such as config/, and writes one
+    /// file for each key
     pub(crate) file: PathBuf,
     /// Overwrite the file if it exists
     #[arg(long)]
@@ -45,13 +46,21 @@ pub(crate) struct Backup {
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     /// The file to read, or `-` for standard input. Both `restore` and `import` accept a backup, or JSON lines as
-    /// printed by `export` and `list --json`. Each line needs only the fields `key` and `value`
+    /// printed by `export` and `list --json`. Each line needs only the fields `key` and `value`. `import` also takes a
+    /// directory: each file is a key below --prefix, and only keys that differ are written
     #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
     pub(crate) file: Option<PathBuf>,
     /// Load into a cluster that already has keys, and overwrite keys with the same name. The cluster's users and
     /// settings are not changed
     #[arg(long)]
     pub(crate) merge: bool,
+    /// For `import`: make the keys with --prefix equal to the source, and delete those that it lacks. Shows the
+    /// differences and asks first. Keys with a TTL or a lease are left as they are
+    #[arg(long, requires = "prefix", conflicts_with = "FromEtcd")]
+    pub(crate) prune: bool,
+    /// With a directory or --prune, do not ask for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
     /// Load only the keys with this prefix
     #[arg(long, conflicts_with_all = ["from", "to"])]
     pub(crate) prefix: Option<String>,

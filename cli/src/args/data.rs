@@ -78,11 +78,11 @@ pub(crate) enum Data {
         from its files"
     )]
     Backup(Backup),
-    /// Export keys as JSON lines that you can edit and `import`. Keys with a TTL are omitted
+    /// Export keys as JSON lines or as a directory, to edit and `import`. Keys with a TTL are omitted
     Export(Backup),
     /// Restore a backup into an empty cluster, or selected keys into any cluster
     Restore(Restore),
-    /// Import keys from an `export` file, or from a running etcd with `--from-etcd`
+    /// Import keys from a directory or an `export` file, or from a running etcd with `--from-etcd`
     Import(Restore),
 }
 

@@ -430,7 +430,7 @@ mod tests {
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
                             status position-key via checkpoint observer shard into replaces name \
                             dry-run batches missing-only check check-interval also keep \
-                            connections sessions subscriptions quota purge off partial save drop-outdated";
+                            connections sessions subscriptions quota purge prune off partial save drop-outdated";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -2,6 +2,7 @@
 //!
 //! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `lease`, `whoami`, `backup`:
 //!   the commands.
+//! * `import`, `directory`: make a prefix equal to a directory or a file. `diff` shows the changes, also for `undo`.
 //! * [`running`]: the user's command, which must not outlive its lock.
 //! * `checkpoint`: creates a backup from an observer's files.
 //! * `from_etcd`: imports from a running etcd.
@@ -14,7 +15,10 @@ mod keys;
 mod delete;
 pub(crate) mod tree;
 mod txn;
+mod diff;
 mod undo;
+mod directory;
+mod import;
 mod watch;
 mod lock;
 pub(crate) mod running;
@@ -204,6 +208,17 @@ async fn run(
             return register::register(client, &args, input.value).await.map(|()| None);
         }
         Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
+        Data::Export(args)
+            if directory::is_named(&args.file) && args.keep.is_none() && !args.partial =>
+        {
+            return directory::export(client, &args).await.map(|()| None);
+        }
+        Data::Import(args) if import::is_by_diff(&args) => {
+            import::import(client, &args, input.may_ask).await?
+        }
+        Data::Restore(args) if args.prune => {
+            return Err(Failure::usage("--prune works only with `import`"));
+        }
         Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
         Data::Restore(args) | Data::Import(args) => {
             match &input.etcd {

@@ -3,15 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_admin::json::BytesField;
-use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{
-    CommandOutput, confirm_at_terminal, escaped, json_line, print_data, print_message,
-};
+use quorate_cli_common::output::{CommandOutput, escaped, print_message};
 use quorate_client::router::command::{
-    COMMAND_BYTES_MAX, CommandError, Compare, Delete, Item, KeyChange, Lifetime, OPERATIONS_MAX,
-    Operation, Put, Range, Relation, Target, Txn,
+    CommandError, Compare, Item, KeyChange, Lifetime, Put, Range, Txn,
 };
 use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;
@@ -22,7 +17,7 @@ use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use super::at;
-
+use super::diff::{Diff, Edit, approve, fits};
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
 
@@ -85,21 +80,26 @@ pub(super) async fn undo(
              further back"
         )));
     }
-    let txn = transaction(part, &differences, fence(&args.holding)?, to)?;
-    print_data(lines(&differences, request.format()))?;
-    let keys = counted(differences.len(), "key");
+    let changed = differences.len();
+    let keys = counted(changed, "key");
+    let diff = reverting(differences);
+    let mut compares = fence(&args.holding)?;
+    compares.push(Compare::unchanged(part.range.clone(), part.revision));
+    let txn = Txn { compares, ..Txn::of(diff.operations()) };
+    if !fits(&txn) {
+        return Err(Failure::refused(format!(
+            "the changes to {keys} are too large for one transaction. Undo one longer prefix at a time, or \
+             save the old keys with `export FILE --prefix PREFIX --at {to}` and load them with `import \
+             FILE --prefix PREFIX --prune`"
+        )));
+    }
+    diff.print(request.format())?;
     if args.dry_run {
         print_message(&format!("would revert {keys} to revision {to}"));
         let json = UndoneJson { to: to.0, changed: 0, skipped };
         return Ok(CommandOutput::done("nothing was changed", json));
     }
-    match (args.yes, may_ask) {
-        (true, _) => {}
-        (false, true) => confirm_at_terminal(&format!("Revert {keys} to revision {to}?"))?,
-        (false, false) => {
-            return Err(Failure::usage("nothing was changed; add --yes to apply these changes"));
-        }
-    }
+    approve(args.yes, may_ask, &format!("Revert {keys} to revision {to}?"))?;
     let committed = super::shards::commit(client, txn, request.timeout).await?;
     if !committed.result.succeeded {
         let or_lock = args.holding.holding.as_ref().map(|_| format!("{LOCK_LOST}, or "));
@@ -109,7 +109,7 @@ pub(super) async fn undo(
             format!("{start}{name} was changed in the meantime"),
         ));
     }
-    Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed: differences.len(), skipped }))
+    Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed, skipped }))
 }
 
 impl Difference {
@@ -232,66 +232,16 @@ fn is_one_key(range: &Range) -> bool {
     matches!(range, Range::Key(_))
 }
 
-/// The transaction that undoes the differences, if the range is unchanged and `compares` hold.
-fn transaction(
-    part: &ShardListing,
-    differences: &Differences,
-    mut compares: Vec<Compare>,
-    to: Revision,
-) -> Result<Txn, Failure> {
-    let range = part.range.clone();
-    let target = Target::Unchanged(part.revision);
-    compares.push(Compare { range, relation: Relation::Equal, target });
-    let operations = differences.iter().map(|(key, difference)| match difference.old.clone() {
-        Some(Item { value, headers, lease, ttl, .. }) => {
-            let is_same_lease = difference.now.as_ref().is_some_and(|now| now.lease == lease);
+/// Returns the changes that restore the old state.
+fn reverting(differences: Differences) -> Diff {
+    let edit = |(key, Difference { old, now }): (Key, Difference)| {
+        let put = old.map(|Item { key, value, headers, lease, ttl, .. }| {
+            let is_same_lease = now.as_ref().is_some_and(|now| now.lease == lease);
             let lifetime =
                 ttl.filter(|_| !is_same_lease).map_or(Lifetime::Lease(lease), Lifetime::Ttl);
-            Operation::Put(Put { headers, lifetime, ..Put::of(key.clone(), value) })
-        }
-        None => Operation::Delete(Delete::of(Range::Key(key.clone()))),
-    });
-    let txn = Txn { compares, ..Txn::of(operations.collect::<Vec<_>>()) };
-    if txn.count() > OPERATIONS_MAX || txn.bytes() > COMMAND_BYTES_MAX {
-        return Err(Failure::refused(format!(
-            "the changes to {} are too large for one transaction. Undo one longer prefix at a time, or \
-             save the old keys with `export FILE --prefix PREFIX --at {to}` and load them with `import \
-             FILE --merge`",
-            counted(differences.len(), "key")
-        )));
-    }
-    Ok(txn)
-}
-
-#[derive(Serialize)]
-struct LineJson<'a> {
-    change: &'static str,
-    #[serde(flatten)]
-    key: BytesField<'a>,
-    #[serde(flatten)]
-    current: Option<BytesField<'a>>,
-    #[serde(flatten)]
-    value: Option<BytesField<'a>>,
-}
-
-/// Formats the differences. In text format, a `-` line shows each removed value and a `+` line each restored value.
-fn lines(differences: &Differences, format: Format) -> String {
-    let mut text = String::new();
-    for (key, Difference { old, now }) in differences {
-        let [now, old] = [now, old].map(|item| item.as_ref().map(|item| item.value.as_bytes()));
-        if format == Format::Json {
-            text += &json_line(LineJson {
-                change: if old.is_some() { "write" } else { "delete" },
-                key: BytesField::new("key", key.as_bytes()),
-                current: now.map(|value| BytesField::new("current", value)),
-                value: old.map(|value| BytesField::new("value", value)),
-            });
-            continue;
-        }
-        for (sign, value) in [('-', now), ('+', old)] {
-            let Some(value) = value else { continue };
-            text += &format!("{sign} {}\t{}\n", escaped(key.as_bytes()), escaped(value));
-        }
-    }
-    text
+            Put { headers, lifetime, ..Put::of(key, value) }
+        });
+        (key, Edit { now, put })
+    };
+    Diff(differences.into_iter().map(edit).collect())
 }

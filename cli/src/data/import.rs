@@ -1,0 +1,174 @@
+//! `import DIR` and `import --prune`: change only the keys that differ from a directory or a file.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, RestoreSource};
+use quorate_cli_common::data::backup_file::open;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, escaped, print_message, progress, progress_bar};
+use quorate_client::router::command::{Compare, Get, Item, Lifetime, Put, Range, Target, Txn};
+use quorate_client::router::{Listing, ReadOptions, Router};
+use quorate_client::{Key, LeaseId, Value};
+use quorate_protocol::units::counted;
+use serde::Serialize;
+
+use super::diff::{Diff, Edit, approve, fits};
+use super::keys::{compare, fence, prefix_range};
+use super::{directory, shards};
+use crate::args;
+
+#[derive(Serialize)]
+struct ImportedJson {
+    changed: usize,
+}
+
+/// Returns whether these arguments ask for this kind of import.
+pub(super) fn is_by_diff(args: &args::Restore) -> bool {
+    args.prune || args.file.as_deref().is_some_and(directory::is_named)
+}
+
+pub(super) async fn import(
+    client: &Router,
+    args: &args::Restore,
+    may_ask: bool,
+) -> Result<CommandOutput, Failure> {
+    let request = args.common.request;
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    let range = prefix_range(prefix);
+    let wanted = read_source(args, prefix, &range)?;
+    let options = ReadOptions::default().timeout(request.timeout);
+    let current = Listing::new(client, Get::of(range), options).all().await?;
+    let diff = diff_of(current, wanted, args.prune);
+    let done = |note: String, changed| {
+        print_message(&note);
+        Ok(CommandOutput::done("done", ImportedJson { changed }))
+    };
+    if diff.0.is_empty() {
+        return done("nothing differs, so nothing was changed".to_owned(), 0);
+    }
+    diff.print(request.format())?;
+    let keys = counted(diff.0.len(), "key");
+    let transactions = transactions(&diff, &fence(&args.holding)?);
+    if transactions.len() > 1 {
+        print_message(&format!(
+            "warning: the changes need {} transactions, so readers can see a part of them",
+            transactions.len()
+        ));
+    }
+    if args.dry_run {
+        return done(format!("would change {keys}"), 0);
+    }
+    approve(args.yes, may_ask, &format!("Change {keys}?"))?;
+    let mut changed = 0;
+    for txn in transactions {
+        let count = txn.then.len();
+        let resume = match changed {
+            0 => "run the command again".to_owned(),
+            _ => format!("{changed} of {keys} were changed; run the command again for the rest"),
+        };
+        let committed = shards::commit(client, txn, request.timeout).await;
+        progress("");
+        if !committed.map_err(|error| Failure::from(error).hint(resume.clone()))?.result.succeeded {
+            let why =
+                "not done: one of these keys was changed in the meantime, or the lock was lost";
+            return Err(Failure::new(Code::Unmet, why).hint(resume));
+        }
+        changed += count;
+        progress_bar(changed as u64, diff.0.len() as u64, "keys changed");
+    }
+    progress("");
+    done(format!("changed {keys}"), changed)
+}
+
+/// Returns the permanent keys of the source that are in the range.
+fn read_source(
+    args: &args::Restore,
+    prefix: &str,
+    range: &Range,
+) -> Result<BTreeMap<Key, Put>, Failure> {
+    let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
+    let selects_otherwise = args.from.is_some() || args.to.is_some() || args.shard.is_some();
+    if selects_otherwise || args.all || args.missing_only || args.partial || args.skip > 0 {
+        return Err(Failure::usage(
+            "with a directory or --prune, use only --prefix, --prune, --dry-run and --yes",
+        ));
+    }
+    let puts: Vec<_> = match directory::is_named(path) {
+        true => directory::read(path, prefix)?
+            .into_iter()
+            .map(|(key, value)| Put::of(key, value))
+            .collect(),
+        false => read_file(path, range)?,
+    };
+    if puts.is_empty() {
+        // A failed checkout or a wrong prefix must not delete everything.
+        return Err(Failure::refused(format!(
+            "nothing was changed: {} has no keys for this prefix; to delete them all, use `quorate delete --prefix`",
+            path.display()
+        )));
+    }
+    Ok(puts.into_iter().map(|put| (put.key.clone(), put)).collect())
+}
+
+fn read_file(path: &Path, range: &Range) -> Result<Vec<Put>, Failure> {
+    let (opened, name) = open(path)?;
+    let mut source = RestoreSource::new(&opened, name)?;
+    let mut puts = Vec::new();
+    while let Some(put) = source.next_key(name)? {
+        if range.contains(&put.key) && put.lifetime == Lifetime::PERMANENT {
+            puts.push(put);
+        }
+    }
+    if let RestoreSource::Backup(reader) = source
+        && reader.missing().iter().any(|it| it.overlaps(range))
+    {
+        return Err(Failure::refused(
+            "this backup is partial, and lacks keys of the prefix; use a complete one",
+        ));
+    }
+    Ok(puts)
+}
+
+/// A temporary key is left as it is, because it belongs to a running program.
+fn diff_of(current: Vec<Item>, mut wanted: BTreeMap<Key, Put>, prunes: bool) -> Diff {
+    let mut edits = BTreeMap::new();
+    for item in current {
+        let put = wanted.remove(&item.key);
+        let differs = put.as_ref().map_or(prunes, |put| put.value.as_ref() != Some(&item.value));
+        if differs && item.lease == LeaseId::NONE {
+            edits.insert(item.key.clone(), Edit { now: Some(item), put });
+        } else if differs && put.is_some() {
+            print_message(&format!(
+                "skipping {}: it has a TTL or a lease",
+                escaped(item.key.as_bytes())
+            ));
+        }
+    }
+    edits.extend(wanted.into_iter().map(|(key, put)| (key, Edit { now: None, put: Some(put) })));
+    Diff(edits)
+}
+
+/// Returns one transaction if that fits, and otherwise several. Each applies only if its keys are as the diff shows them.
+fn transactions(diff: &Diff, fence: &[Compare]) -> Vec<Txn> {
+    let empty = || Txn { compares: fence.to_vec(), ..Txn::default() };
+    let mut whole = empty();
+    let mut batches = vec![empty()];
+    let mut bytes = 0;
+    for (key, edit) in &diff.0 {
+        if batches.last().is_some_and(|it| it.then.len() as u64 >= BATCH_KEYS)
+            || bytes >= BATCH_BYTES
+        {
+            batches.push(empty());
+            bytes = 0;
+        }
+        bytes +=
+            key.len() + edit.put.as_ref().and_then(|put| put.value.as_ref()).map_or(0, Value::len);
+        let modified = edit.now.as_ref().map(|item| item.modified).unwrap_or_default();
+        for txn in [&mut whole, batches.last_mut().expect("there is a first batch")] {
+            txn.compares.push(compare(key, Target::Modified(modified)));
+            txn.then.push(edit.operation(key));
+        }
+    }
+    if fits(&whole) { vec![whole] } else { batches }
+}
