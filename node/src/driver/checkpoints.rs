@@ -18,6 +18,8 @@ use crate::log::{PurgeProgress, Retention};
 
 /// The minimum amount of log that triggers a checkpoint.
 const LOG_BYTES_MIN: u64 = 64 << 20;
+/// The interval between checkpoints while keys have a TTL. A restart forgets the time that has passed since the last one.
+const TTL_INTERVAL: Millis = Millis(15 * 60_000);
 /// The interval between checks of whether the log can be shortened.
 const CHECK_INTERVAL: Millis = Millis(500);
 
@@ -32,6 +34,8 @@ pub(super) struct Checkpoints {
     pub(super) log_bytes: u64,
     /// The size of the state when the last checkpoint started.
     state_bytes: usize,
+    /// When the last checkpoint started, or else the process.
+    begun_at: Moment,
     checked_at: Moment,
     /// The log's last report on a purge.
     pub(super) purge: Option<PurgeProgress>,
@@ -43,8 +47,8 @@ impl Checkpoints {
         if let Some(PurgeProgress::Done(revision)) = self.purge { revision } else { Revision(0) }
     }
 
-    pub(super) fn after_loading(store: &Store) -> Self {
-        Self { state_bytes: store.bytes(), ..Self::default() }
+    pub(super) fn after_loading(store: &Store, now: Moment) -> Self {
+        Self { state_bytes: store.bytes(), begun_at: now, ..Self::default() }
     }
 }
 
@@ -85,14 +89,19 @@ impl Driver {
         let durable = self.node.replica().durable_applied();
         let ends_purge = matches!(self.checkpoints.purge, Some(PurgeProgress::NeedsCheckpoint(needed))
             if durable.index < needed && needed <= applied.index);
-        let is_due =
-            ends_purge || self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
+        let has_ttls = store.ttls_from(Moment(0)).next().is_some();
+        let saves_ttls = has_ttls && self.now >= self.checkpoints.begun_at + TTL_INTERVAL;
+        let is_due = ends_purge
+            || saves_ttls
+            || self.checkpoints.log_bytes > due_at
+            || self.log_bytes > log_bytes_max / 2;
         let is_new = applied > durable;
         if !is_due || !is_new || self.checkpoints.saving.is_some() || self.transfers.is_copying() {
             return;
         }
         if let Some(snapshot) = store.snapshot() {
             self.checkpoints.log_bytes = 0;
+            self.checkpoints.begun_at = self.now;
             self.checkpoints.state_bytes = store.bytes();
             self.checkpoints.saving = Some((snapshot, applied));
             self.save(CheckpointStep::Begin);

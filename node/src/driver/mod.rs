@@ -169,7 +169,7 @@ impl Driver {
         } = initial;
         node.support_version(supported_version);
         let has_state = node.replica().has_state();
-        let checkpoints = Checkpoints::after_loading(&store);
+        let checkpoints = Checkpoints::after_loading(&store, now);
         Self {
             now,
             node,

@@ -4,8 +4,8 @@
 mod watches;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
+use quorate_protocol::command::{Lifetime, Put, WatchScope};
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
 use quorate_protocol::rpc::kv::{Read, Watch};
 use quorate_protocol::rpc::registry::Registered;
@@ -111,6 +111,23 @@ fn an_entry_that_was_read_before_its_commit_is_not_used() {
     driver.applying.through = second;
     driver.take(Moment(0), Input::LogRead { then, batch: Some(batch.freeze()) }, &mut times);
     assert_eq!(driver.store().map(Store::applied), Some(second));
+}
+
+#[test]
+fn the_elapsed_time_of_a_ttl_reaches_the_disk_even_if_little_is_written() {
+    let minutes = |count| Millis(60_000).times(count);
+    for (lifetime, is_saved) in [(Lifetime::Ttl(minutes(600)), true), (Lifetime::PERMANENT, false)]
+    {
+        let mut driver = driver();
+        let put = Operation::Put(Put { lifetime, ..Put::of("a".into(), "v".into()) });
+        let entry = Entry::of(EntryId::new(1, 1), Command::Txn(Txn::of([put])));
+        driver.store.as_mut().unwrap().apply(entry);
+        let mut saves_at = |minute| {
+            driver.take(Moment(0) + minutes(minute), Input::Tick, &mut Times::default());
+            driver.outputs().iter().any(|it| matches!(it, Output::CheckpointStep(..)))
+        };
+        assert_eq!([saves_at(1), saves_at(16)], [false, is_saved]);
+    }
 }
 
 #[test]
