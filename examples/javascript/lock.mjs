@@ -1,19 +1,12 @@
 // Takes the lock `report`, and writes a key on the condition that it still holds the lock. Needs Node 18.
 
-const url = process.env.QUORATE_URL ?? 'http://127.0.0.1:4780'
-
-async function call(method, path, body) {
-  const headers = { 'Content-Type': 'application/json' }
-  const response = await fetch(`${url}/v1/${path}`, { method, headers, body: JSON.stringify(body) })
-  if (!response.ok) throw new Error((await response.json()).detail)
-  return response.status === 204 ? null : response.json()
-}
+import { call } from './quorate.mjs'
 
 // If this process dies or hangs, the lock is released ten seconds later.
 const lease = (await call('POST', 'leases', { ttl: '10s', key: 'locks/report/' })).id
-const renewals = setInterval(() => call('POST', `leases/${lease}/renew`).catch(console.error), 3000)
+const renewals = setInterval(() => call('POST', `leases/${lease}/renew`, undefined, 2000).catch(console.error), 3000)
 try {
-  const { key, token } = await call('POST', `locks/report?lease=${lease}&wait=1m`)
+  const { key, token } = await call('POST', `locks/report?lease=${lease}&wait=1m`, undefined, 75000)
   // Pass this fencing token to any other system that the lock protects. That system must reject older tokens.
   const { held } = await call('POST', 'txn', {
     if: [{ key, created: token }],
@@ -23,5 +16,6 @@ try {
   console.log(`wrote the report with token ${token}`)
 } finally {
   clearInterval(renewals)
-  await call('DELETE', `leases/${lease}`)
+  // The lease may be gone already.
+  await call('DELETE', `leases/${lease}`).catch(() => {})
 }

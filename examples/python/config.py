@@ -1,13 +1,11 @@
 """Keeps a live copy of the settings below app/, and prints it whenever it changes."""
 
 import json
-import os
 import sys
 import time
 from http.client import HTTPException
-from urllib.request import urlopen
 
-URL = os.environ.get("QUORATE_URL", "http://127.0.0.1:4780")
+from quorate import Refused, call, send
 
 
 def show(settings):
@@ -22,8 +20,7 @@ def text(fields, name):
 def follow():
     settings, page = {}, ""
     while True:
-        with urlopen(f"{URL}/v1/kv?prefix=app/{page}", timeout=15) as response:
-            found = json.load(response)
+        found = call("GET", f"kv?prefix=app/{page}")
         settings.update((text(item, "key"), text(item, "value")) for item in found["items"])
         if not found["next"]:
             break
@@ -31,7 +28,7 @@ def follow():
     show(settings)
 
     # The watch starts at the position of the list, so it misses no change. An idle stream sends a line every five seconds.
-    with urlopen(f"{URL}/v1/watch?prefix=app/&after={found['position']}", timeout=20) as stream:
+    with send("GET", f"watch?prefix=app/&after={found['position']}", timeout=20) as stream:
         for line in stream:
             if not line.startswith(b"data: ") or not line.endswith(b"\n"):
                 continue
@@ -47,6 +44,10 @@ def follow():
 while True:
     try:
         follow()
+    except Refused as error:
+        # Status 410 asks for a new list. Trying again does not fix a wrong password.
+        if error.status != 410:
+            sys.exit(str(error))
     except (OSError, HTTPException) as error:
         print(f"trying again: {error}", file=sys.stderr)
     time.sleep(1)

@@ -1,28 +1,19 @@
 """Takes the lock `report`, and writes a key on the condition that it still holds the lock."""
 
-import json
-import os
 import sys
 import threading
 import time
-from urllib.request import Request, urlopen
+from contextlib import suppress
 
-URL = os.environ.get("QUORATE_URL", "http://127.0.0.1:4780")
-
-
-def call(method, path, body=None, timeout=15):
-    data = None if body is None else json.dumps(body).encode()
-    request = Request(f"{URL}/v1/{path}", data, {"Content-Type": "application/json"}, method=method)
-    with urlopen(request, timeout=timeout) as response:
-        return json.loads(response.read() or "null")
+from quorate import Refused, call
 
 
 def renew(lease):
     while True:
         time.sleep(3)
         try:
-            call("POST", f"leases/{lease}/renew", timeout=3)
-        except OSError as error:
+            call("POST", f"leases/{lease}/renew", timeout=2)
+        except (OSError, Refused) as error:
             print(f"cannot renew the lease: {error}", file=sys.stderr)
 
 
@@ -40,4 +31,6 @@ try:
         sys.exit("the lock was lost, so nothing was written")
     print(f"wrote the report with token {lock['token']}")
 finally:
-    call("DELETE", f"leases/{lease}")
+    # The lease may be gone already.
+    with suppress(Refused):
+        call("DELETE", f"leases/{lease}")

@@ -2,6 +2,8 @@
 
 #![allow(clippy::print_stdout, reason = "a command-line program")]
 
+mod connect;
+
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt;
@@ -9,8 +11,7 @@ use quorate_client::{Client, Error, ErrorKind, Keys};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let address = std::env::var("QUORATE_SERVER").unwrap_or("127.0.0.1:4747".to_owned());
-    let client = Client::connect(address.split(',')).await?;
+    let client = connect::connect().await?;
     loop {
         // The watch itself continues through outages. Only if it falls behind the history must it list again.
         match follow(&client).await {

@@ -2,15 +2,16 @@
 
 #![allow(clippy::print_stdout, reason = "a command-line program")]
 
+mod connect;
+
 use std::time::Duration;
 
-use quorate_client::{Client, Error};
+use quorate_client::Error;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let address = std::env::var("QUORATE_SERVER").unwrap_or("127.0.0.1:4747".to_owned());
-    let client = Client::connect(address.split(',')).await?;
-    // The library renews the lease. The command line and the HTTP API call this lock `report`.
+    let client = connect::connect().await?;
+    // The library renews the lease.
     let lock = client.lock("report", Duration::from_secs(10)).await?;
     // Pass the token to any other system that the lock protects. It must refuse lower ones than it has seen.
     let token = lock.token().0;

@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 
 use quorate_harness::attacks::web::{call, get, json, post};
 use quorate_harness::browser::Browser;
-use quorate_harness::{Process, read_log, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{
+    Fleet, Process, free_address, quorate, read_log, run_ok, stderr, stdout, succeeds, wait_until,
+};
 use serde_json::json;
 
 use super::{put, start};
@@ -19,6 +21,76 @@ fn example(path: &str) -> PathBuf {
 
 /// Runs the programs `config` and `lock` of one language.
 fn check(command: impl Fn(&str) -> Command) {
+    check_on_one_machine(&command);
+    check_with_tls_and_failover(&command);
+}
+
+/// Uses the cluster of the guide for cloud VMs, and kills the coordinator, which is the machine that the programs use.
+fn check_with_tls_and_failover(command: impl Fn(&str) -> Command) {
+    let mut fleet = Fleet::new(3);
+    let dir = fleet.dir().to_owned();
+    run_ok(&dir, &["certs", "init"]);
+    run_ok(&dir, &["certs", "issue", "--client", "root"]);
+    run_ok(&dir, &["certs", "issue", "m0", "m1", "m2", "--also", "127.0.0.1"]);
+    let mut urls = Vec::new();
+    for machine in 0..3 {
+        // The port uses TLS only if it is not on a loopback address.
+        let port = free_address().rsplit_once(':').unwrap().1.to_owned();
+        let tls = format!("quorate-certs/m{machine}");
+        fleet.start(machine, 3, &["--tls", &tls, "--http", &format!("0.0.0.0:{port}")]);
+        urls.push(format!("https://127.0.0.1:{port}"));
+    }
+    let servers = fleet.addresses.join(",");
+    let as_root = |line: &str| {
+        let mut command = quorate(&dir, &line.split(' ').collect::<Vec<_>>());
+        command.env("QUORATE_SERVER", &servers).env("QUORATE_TLS", "quorate-certs/root");
+        command.env("QUORATE_NEW_PASSWORD", "secret");
+        command
+    };
+    let root = |line: &str| succeeds(&mut as_root(line));
+    wait_until("it is ready", || as_root("status").output().unwrap().status.success());
+    root("user add root --certificate");
+    let guide = std::fs::read_to_string(example("README.md")).unwrap();
+    let is_about_users = |it: &&str| it.starts_with("user ") || it.starts_with("role ");
+    for line in guide.lines().filter_map(|it| it.strip_prefix("quorate ")).filter(is_about_users) {
+        root(line);
+    }
+    let status: serde_json::Value = serde_json::from_str(&root("status --json")).unwrap();
+    let leading = status["nodes"].as_array().unwrap().iter().find(|it| it["role"] == "coordinator");
+    let coordinator = fleet.machine_of(&leading.unwrap()["pid"]).unwrap();
+    urls.rotate_left(coordinator);
+    std::fs::create_dir(dir.join("ca")).unwrap();
+    std::fs::copy(dir.join("quorate-certs/ca.pem"), dir.join("ca/ca.pem")).unwrap();
+    let start = |name: &str, password: &str| {
+        let mut command = command(name);
+        command.env("QUORATE_URL", urls.join(",")).env("QUORATE_CA", dir.join("ca/ca.pem"));
+        command.env("QUORATE_SERVER", &servers).env("QUORATE_TLS", dir.join("ca"));
+        command.env("QUORATE_USER", "app").env("QUORATE_PASSWORD", password);
+        command.env("NO_PROXY", "127.0.0.1");
+        Process::spawn(command.stdout(std::fs::File::create(dir.join(name)).unwrap()))
+    };
+    assert!(!start("config", "wrong").wait_ended().success());
+
+    root("write app/colour blue");
+    let _config = start("config", "secret");
+    let printed = |text: &str| wait_until(text, || read_log(&dir.join("config")).contains(text));
+    printed("blue");
+    let _holder = Process::spawn(&mut as_root("lock report --ttl 1h -- sleep 600"));
+    let in_queue =
+        |count| wait_until("it is queued", || root("lock --list").lines().count() == count);
+    in_queue(1);
+    let mut waiter = start("lock", "secret");
+    in_queue(2);
+    fleet.kill(coordinator);
+    root("write app/colour green");
+    printed("green");
+    root("lock --break report");
+    assert!(waiter.wait_ended().success());
+    let token = root("read report/token");
+    assert_eq!(read_log(&dir.join("lock")), format!("wrote the report with token {token}"));
+}
+
+fn check_on_one_machine(command: impl Fn(&str) -> Command) {
     let (mut fleet, http) = start(&[]);
     let server = fleet.addresses[0].clone();
     let log = fleet.dir().join("example");
@@ -62,6 +134,7 @@ fn check(command: impl Fn(&str) -> Command) {
 fn check_script(interpreter: &str, folder: &str, extension: &str) {
     check(|name| {
         let mut command = Command::new(interpreter);
+        command.env("PYTHONDONTWRITEBYTECODE", "1");
         command.arg(example(&format!("{folder}/{name}.{extension}")));
         command
     });
@@ -82,12 +155,13 @@ fn the_examples_in_go_work() {
     let dir = tempfile::tempdir().unwrap();
     check(|name| {
         let program = dir.path().join(name);
-        let source = example(&format!("go/{name}/main.go"));
+        let sources = [name, "quorate"].map(|it| example(&format!("go/{it}.go")));
         let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("go-cache");
         succeeds(
             Command::new("go")
                 .args(["build", "-o"])
-                .args([&program, &source])
+                .arg(&program)
+                .args(sources)
                 .env("GOCACHE", cache),
         );
         Command::new(program)

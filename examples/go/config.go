@@ -6,19 +6,10 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
-	"io"
 	"log"
-	"net/http"
 	"os"
 	"time"
 )
-
-func baseURL() string {
-	if url := os.Getenv("QUORATE_URL"); url != "" {
-		return url
-	}
-	return "http://127.0.0.1:4780"
-}
 
 // Keys and values that are not UTF-8 arrive in the base64 fields instead. This program prints them undecoded.
 type entry struct {
@@ -27,32 +18,14 @@ type entry struct {
 	ValueBase64        string `json:"value_base64"`
 }
 
-func get(path string) (io.ReadCloser, error) {
-	response, err := http.Get(baseURL() + "/v1/" + path)
-	if err != nil {
-		return nil, err
-	}
-	if response.StatusCode != http.StatusOK {
-		defer response.Body.Close()
-		problem, _ := io.ReadAll(response.Body)
-		return nil, errors.New(string(problem))
-	}
-	return response.Body, nil
-}
-
 // list fills settings, and returns the position from which to watch for later changes.
 func list(settings map[string]string) (string, error) {
 	for query := ""; ; {
-		body, err := get("kv?prefix=app/" + query)
-		if err != nil {
-			return "", err
-		}
 		var page struct {
 			Items          []entry
 			Next, Position string
 		}
-		err = json.NewDecoder(body).Decode(&page)
-		body.Close()
+		err := call("GET", "kv?prefix=app/"+query, nil, &page, 15*time.Second)
 		for _, item := range page.Items {
 			settings[item.Key+item.KeyBase64] = item.Value + item.ValueBase64
 		}
@@ -71,16 +44,20 @@ func follow() error {
 	}
 	output.Encode(settings)
 
-	stream, err := get("watch?prefix=app/&after=" + position)
+	stream, err := send("GET", "watch?prefix=app/&after="+position, nil, time.Hour)
 	if err != nil {
 		return err
 	}
 	defer stream.Close()
+	// An idle stream sends a line every five seconds, so a longer silence means that the machine is gone.
+	silence := time.AfterFunc(20*time.Second, func() { stream.Close() })
+	defer silence.Stop()
 	for lines := bufio.NewReader(stream); ; {
 		line, err := lines.ReadBytes('\n')
 		if err != nil {
 			return err
 		}
+		silence.Reset(20 * time.Second)
 		var event entry
 		if bytes.HasPrefix(line, []byte("data: ")) {
 			if err := json.Unmarshal(line[6:], &event); err != nil {
@@ -101,7 +78,13 @@ func follow() error {
 
 func main() {
 	for {
-		log.Print("trying again: ", follow())
+		err := follow()
+		// Status 410 asks for a new list. Trying again does not fix a wrong password.
+		var why refused
+		if errors.As(err, &why) && why.status != 410 {
+			log.Fatal(err)
+		}
+		log.Print("trying again: ", err)
 		time.Sleep(time.Second)
 	}
 }
