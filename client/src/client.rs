@@ -9,6 +9,7 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::kv::WhoAmI;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -405,6 +406,11 @@ impl Client {
         ttl: Duration,
     ) -> Result<Option<CursorReader>, Error> {
         CursorReader::try_take(&self.requester, &cursor_name(name)?, &keys.0, ttl, None).await
+    }
+
+    /// Returns the name, the roles, the permissions and the quotas of the user who is logged in.
+    pub async fn whoami(&self) -> Result<WhoAmI, Error> {
+        self.router().whoami(self.read_options()).await
     }
 
     /// Returns the underlying router, which exposes the wire protocol.

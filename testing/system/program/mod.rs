@@ -6,6 +6,8 @@
 //! * [`secure`], [`expiry`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`api`]: the HTTP API, and the programs in `examples/`; [`installing`]: features for containers.
 //! * [`import`]: copying a running etcd; [`metrics`]: process metrics and etcd-compatible metrics.
+//! * [`operations`]: the same operations in every front end; [`not_root`]: users with few permissions.
+//! * [`sync`]: `import` and `export` with a directory; [`purge`]: erasing old values.
 //! * [`events`]: events, headers and cursors.
 //! * [`documents`]: links, the table of contents, and quoted error messages.
 //! * [`demo`]: the steps of `quorate demo`.
@@ -34,6 +36,10 @@ mod locks;
 mod machines;
 mod metrics;
 mod mistakes;
+mod not_root;
+mod operations;
+mod purge;
+mod sync;
 mod recipes;
 mod secure;
 mod terminal;

@@ -167,7 +167,7 @@ enum OperationJson {
 ///
 /// The status code is 200 whether or not the conditions held, so check the field `held`. A
 /// cross-shard transaction cannot have an `else` branch.
-#[utoipa::path(post, path = "/v1/txn", tag = "Keys",
+#[utoipa::path(post, path = "/v1/txn", operation_id = "transaction", tag = "Keys",
     request_body = Transaction,
     responses((status = 200, description = "The transaction ran.", body = TransactionResult)),
 )]
