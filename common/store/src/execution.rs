@@ -232,7 +232,8 @@ impl Execution {
             Lifetime::Unchanged => None,
             Lifetime::Lease(lease) => Some(store.attachment(&self.request.who, &key, lease)?),
             Lifetime::Ttl(ttl) => {
-                let lease = store.new_ttl_id(&key, self.request.entry_id.index);
+                let writer = self.request.token.as_ref().map(|token| token.client);
+                let lease = store.new_ttl_id(&key, self.request.entry_id.index, writer);
                 Some(Expiry { lease, ttl: Some(ttl) })
             }
         };

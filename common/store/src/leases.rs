@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::Name;
 use quorate_protocol::command::{Answer, CommandError, LEASES_OF_USER_MAX, Range};
-use quorate_protocol::ids::{Index, LeaseId};
+use quorate_protocol::ids::{ClientId, Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::{Millis, Moment};
 use serde::{Deserialize, Serialize};
@@ -17,9 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::Store;
 use crate::record::Record;
-
-/// The approximate memory use of a lease, in the store and in the coordinator together.
-const LEASE_BYTES: usize = 300;
+use crate::records::LEASE_BYTES;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -83,6 +81,12 @@ impl Lease {
     #[must_use]
     pub fn is_ttl(&self) -> bool {
         self.deadline.is_some()
+    }
+
+    /// Returns a copy without the deadline, which differs from node to node.
+    #[must_use]
+    pub fn replicated(&self) -> Self {
+        Self { deadline: self.deadline.map(|_| LeaseTime::default()), ..self.clone() }
     }
 
     /// Returns the user whose limits on leases this lease counts towards.
@@ -247,9 +251,10 @@ impl Store {
     }
 
     /// Returns an unused id for the TTL that an entry gives to a key. The key makes it differ from the ids of other
-    /// shards.
-    pub(crate) fn new_ttl_id(&self, key: &Key, entry: Index) -> LeaseId {
-        let mut hash = xxh3_64_with_seed(key.as_bytes(), entry.0);
+    /// shards. The writer's random id keeps other users from computing it, and so from finding out that the key exists.
+    pub(crate) fn new_ttl_id(&self, key: &Key, entry: Index, writer: Option<ClientId>) -> LeaseId {
+        let writer = writer.map_or(0, |client| client.0 as u64);
+        let mut hash = xxh3_64_with_seed(key.as_bytes(), entry.0 ^ writer);
         loop {
             // The highest bit is zero, for languages with signed integers only.
             let id = LeaseId(hash >> 1);

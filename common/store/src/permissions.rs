@@ -302,14 +302,13 @@ impl LimitedUser<'_> {
     }
 
     /// Checks that the user is allowed to use a lease. Only the lease's owner is checked. Its keys are not checked,
-    /// because there can be millions of them.
-    fn lease(&self, lease: LeaseId) -> Result<(), Forbidden> {
+    /// because there can be millions of them. A TTL belongs to whoever may write its one key.
+    fn lease(&self, id: LeaseId) -> Result<(), Forbidden> {
         self.writes_any()?;
-        match self.store.leases.get(lease).and_then(|lease| lease.owner.as_ref()) {
-            Some(owner) if owner != self.name => {
-                Err(Forbidden::Other(format!("use lease {lease} of another user")))
-            }
-            _ => Ok(()),
-        }
+        let may = self.store.leases.get(id).is_none_or(|lease| match &lease.key {
+            Some(key) if lease.is_ttl() => self.permissions.may_write(&Range::Key(key.clone())),
+            _ => lease.owner.as_ref().is_none_or(|owner| owner == self.name),
+        });
+        if may { Ok(()) } else { Err(Forbidden::Other(format!("use lease {id} of another user"))) }
     }
 }

@@ -17,6 +17,9 @@ use crate::usage::Usage;
 /// changing it requires a new state machine version. It does not follow the memory layout, which usually needs less.
 pub(crate) const RECORD_BYTES: usize = 200;
 
+/// The approximate memory use of a lease, in the store and in the coordinator together.
+pub(crate) const LEASE_BYTES: usize = 300;
+
 /// The live records. `fingerprint` is the sum of their hashes, and `bytes` is their approximate memory use.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
@@ -48,13 +51,14 @@ impl Records {
         key: &Key,
         change: impl FnOnce(Option<&Record>) -> Result<Option<Record>, E>,
     ) -> Result<Option<Record>, E> {
+        let has_quotas = !self.usage.is_empty();
         let mut after_bytes = 0;
         let before = self.live.update(key, |before| {
             let after = change(before)?;
             if let Some(after) = &after {
-                after_bytes = bytes_of(after);
+                after_bytes = size_of_key(has_quotas.then_some(after));
                 self.fingerprint = self.fingerprint.wrapping_add(after.hash());
-                self.bytes += after_bytes;
+                self.bytes += bytes_of(after);
                 self.system_keys += usize::from(key.is_system());
             }
             Ok(after)
@@ -66,8 +70,8 @@ impl Records {
         }
         if key.is_system() {
             self.note_system_key(key);
-        } else if !self.usage.is_empty() {
-            self.usage.count(key, size_of_key(before.as_ref()), after_bytes as u64);
+        } else if has_quotas {
+            self.usage.count(key, size_of_key(before.as_ref()), after_bytes);
         }
         Ok(before)
     }
@@ -88,7 +92,7 @@ impl Records {
         let quota = bytes_max.map(|bytes_max| {
             let mut quota = QuotaUsage { prefix, bytes_max, bytes: 0, keys: 0 };
             for record in self.range(&Range::prefix(&start).before_system()) {
-                quota.bytes += bytes_of(record) as u64;
+                quota.bytes += size_of_key(Some(record));
                 quota.keys += 1;
             }
             quota
@@ -139,9 +143,11 @@ pub(crate) fn bytes_of(record: &Record) -> usize {
     record.key().len() + record.bytes() + RECORD_BYTES
 }
 
-/// Returns the size that is counted for a key's record, or zero if the key does not exist.
+/// Returns the size that a quota counts for a key's record and its TTL, or zero if the key does not exist.
 pub(crate) fn size_of_key(record: Option<&Record>) -> u64 {
-    record.map_or(0, |record| bytes_of(record) as u64)
+    let ttl_bytes =
+        |it: &Record| it.metadata().expiry.ttl.map_or(0, |_| LEASE_BYTES + it.key().len());
+    record.map_or(0, |record| (bytes_of(record) + ttl_bytes(record)) as u64)
 }
 
 /// Collects records in strictly ascending key order, which is faster than single inserts.

@@ -9,6 +9,9 @@ use quorate_store::{ApplyResult, Store};
 /// The fixed quota overhead of a key, in addition to its name, value and headers.
 const KEY_BYTES: usize = 200;
 
+/// The documented cost of a TTL, besides the name of its key.
+const TTL_BYTES: usize = 300;
+
 /// Checks quotas after an entry. The recorded usage must match a recount of the keys, and no request is allowed to
 /// raise usage above its quota. A quota must never reject a step that the shard has already promised to execute.
 pub(crate) fn check(
@@ -53,7 +56,9 @@ fn count(store: &Store, prefix: &str) -> Option<u64> {
         _ => &[],
     });
     let items = items.filter(|item| item.key.as_bytes().starts_with(prefix.as_bytes()));
-    Some(
-        items.map(|it| (it.key.len() + it.value.len() + it.headers.len() + KEY_BYTES) as u64).sum(),
-    )
+    let bytes = items.map(|it| {
+        let ttl_bytes = it.ttl.map_or(0, |_| TTL_BYTES + it.key.len());
+        it.key.len() + it.value.len() + it.headers.len() + KEY_BYTES + ttl_bytes
+    });
+    Some(bytes.sum::<usize>() as u64)
 }

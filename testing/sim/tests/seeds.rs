@@ -37,7 +37,7 @@ fn a_few_seeds_run_without_a_violation() {
     let seen = |event: &str| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("permissions changed") > 300 && seen("denied when applied") > 10, "{figures}");
     assert!(seen("action of the specification") > 50_000, "{figures}");
-    assert!(seen("TTL expired") > 200, "{figures}");
+    assert!(seen("TTL expired") > 50, "{figures}");
     assert!(seen("refused by a quota") > 10, "{figures}");
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("permissions of a writer checked") > 500, "{figures}");

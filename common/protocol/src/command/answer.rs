@@ -50,7 +50,7 @@ pub struct Item {
 }
 
 /// The lease of a key together with its TTL. Both are encoded as one number, whose upper half is the TTL. Most keys have
-/// no TTL, and spend no byte on it. This also preserves the encoding that ledgers have signed.
+/// no TTL, and spend no byte on it. This also preserves an encoding that a layer has signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u128", into = "u128")]
 pub struct Expiry {

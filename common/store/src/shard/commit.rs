@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{
-    ATTEMPTS_MAX, Answer, Attempt, CommandError, Delete, Operation, Put, Range, ShardAnswer,
-    ShardError, Txn,
+    ATTEMPTS_MAX, Answer, Attempt, CommandError, Delete, Lifetime, Operation, Put, Range,
+    ShardAnswer, ShardError, Txn,
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId, ShardId};
@@ -22,6 +22,8 @@ use crate::Store;
 use crate::execution::{Execution, Request};
 use crate::hooks::TxnHook;
 use crate::prepared::{Mode, Prepared};
+use crate::record::Record;
+use crate::records::LEASE_BYTES;
 
 /// The maximum number of locked ranges that are not single keys. Each request is compared with all of them.
 const SPANS_MAX: usize = 1_024;
@@ -227,13 +229,26 @@ impl Store {
         let shard = self.shard.as_deref().filter(|shard| shard.locks.blocks(range, Mode::Shared));
         let prepared = shard.into_iter().flat_map(|shard| shard.prepared.values());
         prepared.flat_map(|(prepared, _)| &prepared.writes.then).filter_map(|operation| {
-            match operation {
+            let (key, bytes, lifetime) = match operation {
                 Operation::Put(put) => {
-                    Some((&put.key, put.value.as_ref()?.len() + put.headers.len()))
+                    let bytes = put.value.as_ref().map(|value| value.len() + put.headers.len());
+                    (&put.key, bytes, put.lifetime)
                 }
-                Operation::Add(add) => Some((&add.key, "-9223372036854775808".len())),
-                _ => None,
-            }
+                Operation::Add(add) => {
+                    (&add.key, Some("-9223372036854775808".len()), Lifetime::Unchanged)
+                }
+                _ => return None,
+            };
+            let old = self.records.get(key);
+            let has_ttl = match (operation, old) {
+                (Operation::Add(add), None) => add.ttl.is_some(),
+                (_, Some(old)) if lifetime == Lifetime::Unchanged => {
+                    old.metadata().expiry.ttl.is_some()
+                }
+                _ => lifetime.ttl().is_some(),
+            };
+            let bytes = bytes.or(old.map(Record::bytes))?;
+            Some((key, bytes + if has_ttl { LEASE_BYTES + key.len() } else { 0 }))
         })
     }
 

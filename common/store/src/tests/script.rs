@@ -138,7 +138,7 @@ fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
                 previous: args.flag("prev"),
             })
         }
-        "add" => Operation::Add(Add {
+        "increase" => Operation::Add(Add {
             key: key(args.word().ok_or("no key")?),
             amount: args.take()?,
             ttl: args.key("ttl")?.map(Millis),
@@ -296,7 +296,7 @@ impl Runner {
     fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
-            "put" | "add" | "delete" | "get" | "publish" | "cursor" | "remove-cursor" => {
+            "put" | "increase" | "delete" | "get" | "publish" | "cursor" | "remove-cursor" => {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {

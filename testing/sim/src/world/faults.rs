@@ -157,13 +157,7 @@ impl World {
                 self.host(host).clock.jump(ms);
                 true
             }
-            Fault::WallClockJump => {
-                let hours = self.rng.one_of(&[-24, -1, 1, 24]);
-                let time = time_of_day(self.checks.now).0.saturating_add_signed(hours * 3_600_000);
-                let now = self.checks.now;
-                self.host(host).set_wall_clock(now, Timestamp(time));
-                true
-            }
+            Fault::WallClockJump => self.jump_wall_clock(host),
             Fault::CutOneWay | Fault::CutTwoWay => {
                 let other = Endpoint::Host(self.random_host());
                 self.net.cut(end, other);
@@ -227,6 +221,14 @@ impl World {
                 self.kill(host, power) && self.damage_disk(fault, host)
             }
         }
+    }
+
+    fn jump_wall_clock(&mut self, host: u32) -> bool {
+        let hours = self.rng.one_of(&[-24, -1, 1, 24]);
+        let now = self.checks.now;
+        let time = time_of_day(now).0.saturating_add_signed(hours * 3_600_000);
+        self.host(host).set_wall_clock(now, Timestamp(time));
+        true
     }
 
     fn inject_server_fault(&mut self, fault: Fault) -> bool {

@@ -591,7 +591,7 @@ impl World {
             let everything = Txn::of([Operation::Get(Get::of(all.clone()))]);
             let oldest = WatchPosition { revision: store.oldest(), changes: 0 };
             let changes = store.changes_after(oldest, (&all, WatchScope::Events), usize::MAX);
-            let leases: Vec<_> = store.leases().map(|(id, lease)| (id, lease.clone())).collect();
+            let leases: Vec<_> = store.leases().map(|(id, it)| (id, it.replicated())).collect();
             let state = (store.read(&everything), changes, leases);
             // These reads may be the first to notice damage. A damaged store answers no client, so skip it.
             (!store.is_damaged()).then_some(state)
