@@ -382,9 +382,15 @@ fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(),
             if footprint.grows { patterns.check_key(key) } else { patterns.check_key_size(key) };
         checked.map_err(|why| invalid(format!("invalid key: {why}")))?;
     }
-    // The sum of an `Add` is not known yet, so its amount stands for it.
-    let amount = footprint.amount.map(|amount| amount.unsigned_abs().to_string().into());
-    if let Some(value) = footprint.value.or(amount.as_ref()) {
+    if footprint.counts {
+        // The sum is not known yet. If it broke the rules, a backup of it could not be restored.
+        for sum in [i64::MIN, -1, 0, i64::MAX] {
+            patterns.check_value(&sum.to_string().into()).map_err(|why| {
+                invalid(format!("a counter can become {sum}, which is not a valid value: {why}"))
+            })?;
+        }
+    }
+    if let Some(value) = footprint.value {
         patterns.check_value(value).map_err(|why| Refused::InvalidValue {
             why: format!("invalid value: {why}"),
             is_too_large: patterns.is_too_large(value),

@@ -491,7 +491,7 @@ impl Runner {
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
             | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "pace"
-            | "restore-cursor" | "begin-restore" | "barrier" => {
+            | "restore-cursor" | "begin-restore" | "barrier" | "add" => {
                 output = self.change(name, args)?;
             }
             "read" | "keep" | "confirm" => {

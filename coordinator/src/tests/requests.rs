@@ -3,7 +3,7 @@
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
 use quorate_protocol::command::{
-    Attempt, Command, Compare, Cursor, CursorChange, Delete, Get, Operation, Pace, Put, Range,
+    Add, Attempt, Command, Compare, Cursor, CursorChange, Delete, Get, Operation, Pace, Put, Range,
     Relation, SetCursor, ShardCommand, Target, Txn,
 };
 use quorate_protocol::entry_id::EntryId;
@@ -50,6 +50,9 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             let value = Value::from(args.word().ok_or("no value")?.repeat(times));
             let put = Put::of(key, value).with_lease(lease);
             Command::Txn(Txn::of([Operation::Put(put)]))
+        }
+        "add" => {
+            Command::Txn(Txn::of([Operation::Add(Add { key: key(args)?, amount: 1, ttl: None })]))
         }
         "delete" => Command::Txn(Txn::delete(key(args)?)),
         "publish" => {

@@ -131,7 +131,7 @@ impl Caller {
 /// that has changed keys can no longer be refused.
 #[must_use]
 pub fn answer_bytes(txn: &Txn) -> usize {
-    let reads = txn.footprints().filter(|it| it.reads && it.amount.is_none());
+    let reads = txn.footprints().filter(|it| it.reads && !it.counts);
     let each = reads
         .map(|it| if matches!(*it.range, Range::Key(_)) { PAGE_BYTES } else { ANSWER_BYTES_MAX });
     each.sum::<usize>().min(ANSWER_BYTES_MAX)

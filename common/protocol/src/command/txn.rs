@@ -310,8 +310,8 @@ pub struct Footprint<'a> {
     pub lease: LeaseId,
     /// The TTL that the operation may give to a key.
     pub ttl: Option<Millis>,
-    /// The amount that the operation adds to a counter.
-    pub amount: Option<i64>,
+    /// Whether the operation adds to a counter, so that any integer can become the value.
+    pub counts: bool,
     /// Whether the operation reads system keys, which only an administrator may do.
     pub is_system: bool,
     /// The earlier revision at which the operation reads, if any.
@@ -334,7 +334,7 @@ impl<'a> Footprint<'a> {
             value: None,
             lease: LeaseId::NONE,
             ttl: None,
-            amount: None,
+            counts: false,
             is_system: false,
             at: None,
             header_bytes: 0,
@@ -369,7 +369,7 @@ impl Operation {
                 writes: true,
                 grows: true,
                 ttl: add.ttl,
-                amount: Some(add.amount),
+                counts: true,
                 ..Footprint::of("store.write", Cow::Owned(Range::Key(add.key.clone())))
             },
             Self::Delete(delete) => Footprint {
