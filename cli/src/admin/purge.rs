@@ -48,7 +48,7 @@ pub(crate) async fn purge(args: &args::Purge) -> Result<Code, Failure> {
         Code::Degraded,
         format!(
             "the history was dropped, but old values may remain on {}; each node rewrites its files \
-             when it has caught up, so run `quorate purge` again to check",
+             when it has caught up, and another `quorate purge` then succeeds",
             unfinished.join(", ")
         ),
     ))
@@ -77,7 +77,7 @@ async fn drop_history(shard: &Router, args: &args::Purge) -> Result<Revision, Fa
         if is_late {
             progress("");
             return Err(Failure::refused(format!(
-                "the history was not dropped, because the cursor {name} still needs it; start its \
+                "the purge is incomplete, because the cursor {name} still needs the history; start its \
                  reader, and try again. With --force, that reader loses the changes that it has not read"
             )));
         }

@@ -245,8 +245,8 @@ impl Watcher<'_> {
     fn report_loss(&self, first: Revision, last: Revision) -> Result<(), Failure> {
         print_message(&format!(
             "warning: the cursor {} has lost revisions {first} to {last}, because the history \
-             outgrew the setting history_bytes, or the cluster was recovered after a loss of data; \
-             reread the keys",
+             outgrew the setting history_bytes or was purged, or the cluster was recovered after a \
+             loss of data; reread the keys",
             self.name
         ));
         if self.args.exec.is_none() && self.args.common.request.format() == Format::Json {

@@ -92,6 +92,8 @@ pub(crate) struct Changes {
     /// The newest revision that has had a change freed. The result of an entry must never depend on this value, because
     /// it differs from node to node.
     freed: Revision,
+    /// The last revision that a purge has dropped since this state was loaded.
+    purged: Revision,
     deleted: BTreeMap<Key, ChangeSeq>,
     /// For each change in `kept`, the total size of all earlier changes, including dropped changes.
     offsets: VecDeque<u64>,
@@ -124,7 +126,7 @@ impl Changes {
             Some(change) => Revision(change.revision.0.saturating_sub(1)).min(oldest),
             None => oldest,
         };
-        Self { kept, first, oldest, oldest_time, freed, deleted, offsets, end }
+        Self { kept, first, oldest, oldest_time, freed, purged: Revision(0), deleted, offsets, end }
     }
 
     /// The sequence number of the next change.
@@ -287,6 +289,12 @@ impl Changes {
         self.oldest = revision;
     }
 
+    /// Like [`compact`](Self::compact), but the changes of this revision itself are freed too.
+    pub(crate) fn purge(&mut self, revision: Revision) {
+        self.compact(revision);
+        self.purged = revision;
+    }
+
     /// Starts a new history. Nothing before this revision and time can be read afterwards.
     pub(crate) fn restart_history(&mut self, revision: Revision, time: Timestamp) {
         self.oldest = revision;
@@ -358,7 +366,7 @@ impl Changes {
                     .get(self.count_through(self.oldest))
                     .is_some_and(|end| *end <= limit)
         };
-        self.freed < self.oldest && fits()
+        self.freed.max(self.purged) < self.oldest && fits()
     }
 
     /// Returns the revision of the last change, or zero if no change is kept.

@@ -57,7 +57,7 @@ impl Store {
         if let Some((cursor, _)) = behind.next().filter(|_| !force) {
             return Answer::Failed(CommandError::Cursor(cursor.name, CursorError::Behind));
         }
-        self.changes.compact(through);
+        self.changes.purge(through);
         self.sessions.drop_values();
         self.set_system(&key(), Some(encode(&(index, through))), origin);
         self.revision = self.revision.next();

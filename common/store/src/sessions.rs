@@ -314,7 +314,11 @@ impl Sessions {
                 }
             }
         }
-        let must_go = |stored: &StoredAnswer| matches!(&stored.answer, Answer::Txn(it) if it.results.iter().any(has_items));
+        let must_go = |stored: &StoredAnswer| match &stored.answer {
+            Answer::Txn(result) => result.results.iter().any(has_items),
+            // An error can name a key.
+            other => matches!(other, Answer::Failed(_)),
+        };
         for session in
             self.clients.values_mut().filter(|it| it.answers.values().any(|it| must_go(it)))
         {

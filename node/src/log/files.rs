@@ -117,6 +117,10 @@ impl Files for RealFiles {
         // Set the length explicitly instead of relying on fallocate. ZFS does not journal the length that fallocate
         // sets, so a power failure would truncate a synced file.
         file.set_len(bytes)?;
+        if bytes == 0 {
+            // Linux refuses to reserve nothing.
+            return Ok(RealFile(file));
+        }
         match retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
             // This file system cannot reserve space. If space runs out, a later write fails.
             Err(Errno::OPNOTSUPP) => {}

@@ -49,10 +49,11 @@ fn a_purge_waits_for_the_readers_of_cursors() {
     fleet.run_ok(&[&watch[..], &["--limit", "0"]].concat());
     fleet.run_ok(&["publish", "job", "unread"]);
     let refused = fleet.run(&["purge", "--yes", "--wait", "1s"]);
-    assert!(stderr(&refused).contains("the cursor reader still needs it"), "{refused:?}");
+    assert!(stderr(&refused).contains("the cursor reader still needs the history"), "{refused:?}");
 
     let log = fleet.dir().join("watch");
-    let _reader = Process::spawn_logged(&mut fleet.command(&watch), &log);
+    let file = std::fs::File::options().create(true).append(true).open(&log).unwrap();
+    let _reader = Process::spawn_logged(fleet.command(&watch).stdout(file), &log);
     fleet.run_ok(&["write", "other", "v"]);
     fleet.run_ok(&["purge", "--yes"]);
     let printed = std::fs::read_to_string(log).unwrap();
