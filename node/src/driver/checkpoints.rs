@@ -91,12 +91,10 @@ impl Driver {
             if durable.index < needed && needed <= applied.index);
         let has_ttls = store.ttls_from(Moment(0)).next().is_some();
         let saves_ttls = has_ttls && self.now >= self.checkpoints.begun_at + TTL_INTERVAL;
-        let is_due = ends_purge
-            || saves_ttls
-            || self.checkpoints.log_bytes > due_at
-            || self.log_bytes > log_bytes_max / 2;
-        let is_new = applied > durable;
-        if !is_due || !is_new || self.checkpoints.saving.is_some() || self.transfers.is_copying() {
+        let is_due =
+            ends_purge || self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
+        let is_due = (is_due && applied > durable) || (saves_ttls && applied >= durable);
+        if !is_due || self.checkpoints.saving.is_some() || self.transfers.is_copying() {
             return;
         }
         if let Some(snapshot) = store.snapshot() {

@@ -114,13 +114,15 @@ fn an_entry_that_was_read_before_its_commit_is_not_used() {
 }
 
 #[test]
-fn the_elapsed_time_of_a_ttl_reaches_the_disk_even_if_little_is_written() {
+fn the_elapsed_time_of_a_ttl_reaches_the_disk_even_if_nothing_is_written() {
     let minutes = |count| Millis(60_000).times(count);
     for (lifetime, is_saved) in [(Lifetime::Ttl(minutes(600)), true), (Lifetime::PERMANENT, false)]
     {
-        let mut driver = driver();
+        // The last checkpoint has every entry.
+        let applied = EntryId::new(1, 1);
+        let mut driver = restarted_driver(Recovered { applied, ..Recovered::default() });
         let put = Operation::Put(Put { lifetime, ..Put::of("a".into(), "v".into()) });
-        let entry = Entry::of(EntryId::new(1, 1), Command::Txn(Txn::of([put])));
+        let entry = Entry::of(applied, Command::Txn(Txn::of([put])));
         driver.store.as_mut().unwrap().apply(entry);
         let mut saves_at = |minute| {
             driver.take(Moment(0) + minutes(minute), Input::Tick, &mut Times::default());
