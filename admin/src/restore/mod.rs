@@ -83,6 +83,12 @@ pub fn check_accepted(key: &Key, value: &Value, patterns: &Patterns) -> Result<(
     patterns.check_value(value).map_err(|why| format!("the value is refused: {why}"))
 }
 
+/// Returns the cluster's rules for keys and values, unless the registry is down. An import then works too, and the
+/// coordinator reports an invalid key later.
+pub async fn known_patterns(client: &Router) -> Option<Patterns> {
+    Patterns::compile(&Operator::new(client).settings(SETTINGS_TIMEOUT).await.ok()?).ok()
+}
+
 /// The destination and the options of a restore.
 pub struct Restore<'a> {
     pub client: &'a Router,
@@ -210,6 +216,10 @@ impl Restore<'_> {
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
         self.report(&counts, done);
+        if all > 0 && counts.written + counts.kept == 0 && self.skip == 0 {
+            self.progress
+                .message("the file has no keys in that range; --prefix does not rename keys");
+        }
         // Check again now, because the restored users may lock us out. But restore them in any case.
         let still_fits = self.check_fixed(&settings, "the restored keys are unusable").await;
         if old.is_some() && setup.is_none() {
@@ -328,12 +338,10 @@ impl Restore<'_> {
         source: &mut RestoreSource,
         file: &Path,
     ) -> Result<Contents, AdminError> {
-        let mut patterns = None;
-        if matches!(source, RestoreSource::Plain(..)) {
-            // An import also works while the registry is down. The coordinator then reports an invalid key later.
-            let settings = Operator::new(self.client).settings(SETTINGS_TIMEOUT).await;
-            patterns = settings.ok().and_then(|settings| Patterns::compile(&settings).ok());
-        }
+        let patterns = match source {
+            RestoreSource::Plain(..) => known_patterns(self.client).await,
+            RestoreSource::Backup(_) => None,
+        };
         let mut count = 0;
         let mut spools = Vec::new();
         while let Some(put) = source.next_key(file)? {
@@ -384,10 +392,14 @@ impl Restore<'_> {
         let failed = |error| AdminError::from(error).hint(resume);
         puts.retain(|put| self.wants(&put.key));
         let existing = self.read_existing(puts).await.map_err(failed)?;
-        // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock.
+        // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock, or
+        // restart a TTL.
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
-                let is_held = item.lease != LeaseId::NONE && put.lifetime.lease() == item.lease;
+                let is_held = match item.ttl {
+                    Some(ttl) => put.lifetime.ttl() == Some(ttl),
+                    None => item.lease != LeaseId::NONE && put.lifetime.lease() == item.lease,
+                };
                 let is_unchanged = is_held && put.value.as_ref() == Some(&item.value);
                 is_unchanged || self.existing == Existing::Keep
             })
@@ -450,13 +462,18 @@ impl Restore<'_> {
         Ok(found.into_iter().map(|item| (item.key.clone(), item)).collect())
     }
 
-    async fn is_empty(&self, range: &Range) -> Result<bool, Error> {
+    async fn is_empty(&self, range: &Range) -> Result<bool, AdminError> {
         let options = ReadOptions::default().timeout(self.timeout);
         for part in self.in_shard(range) {
             let first = Get { limit: Some(1), keys_only: true, ..Get::of(part) };
             let has_key = match self.client.query(Txn::of([Operation::Get(first)]), options).await {
                 // A user can have permission to restore one prefix without permission to read other keys.
                 Err(Error::Refused(Refused::Denied(_))) if *range != self.range => true,
+                Err(error @ Error::Refused(Refused::Denied(_))) => {
+                    return Err(
+                        AdminError::from(error).hint("to load only your own keys, add --prefix")
+                    );
+                }
                 found => found?.result.item().is_some(),
             };
             if has_key {

@@ -78,7 +78,7 @@ pub(crate) enum Data {
         from its files"
     )]
     Backup(Backup),
-    /// Export keys as JSON lines or as a directory, to edit and `import`. Keys with a TTL are omitted
+    /// Export keys as JSON lines or as a directory, to edit and `import`. A directory omits keys with a TTL
     Export(Backup),
     /// Restore a backup into an empty cluster, or selected keys into any cluster
     Restore(Restore),

@@ -1,9 +1,10 @@
 //! Keys as files: the key `PREFIXdb/url` is the file `db/url`, whose exact bytes are the value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -32,7 +33,6 @@ pub(super) fn is_named(path: &Path) -> bool {
 
 /// Reads all files below a directory, as keys with this prefix.
 pub(super) fn read(root: &Path, prefix: &str) -> Result<BTreeMap<Key, Value>, Failure> {
-    check_prefix(prefix)?;
     let read = |relative: PathBuf| {
         let path = root.join(&relative);
         if path.metadata().map_err(cannot("read", &path))?.len() > COMMAND_BYTES_MAX as u64 {
@@ -68,7 +68,19 @@ pub(super) async fn export(client: &Router, args: &args::Backup) -> Result<(), F
     let expiring = items.extract_if(.., |item| item.lease != LeaseId::NONE).count();
     let paths = items.iter().map(|item| path_of(&item.key, prefix, &items));
     let paths = paths.collect::<Result<Vec<_>, _>>()?;
-    // The files may contain secrets, so only their owner may enter a new directory.
+    let written: BTreeSet<_> = paths.iter().copied().collect();
+    others.retain(|it| !written.contains(it.as_path()));
+    let directories: BTreeSet<_> = paths.iter().flat_map(|it| it.ancestors().skip(1)).collect();
+    let is_in_the_way = |other: &&PathBuf| {
+        directories.contains(other.as_path()) || other.ancestors().any(|it| written.contains(it))
+    };
+    if let Some(other) = others.iter().find(is_in_the_way) {
+        return Err(Failure::refused(format!(
+            "nothing was written: {} has no key, and is in the way of another file; move it away",
+            root.join(other).display()
+        )));
+    }
+    // The values may be secrets, so only their owner may use new directories and files.
     let create = |path: &Path| {
         fs::DirBuilder::new()
             .recursive(true)
@@ -80,10 +92,11 @@ pub(super) async fn export(client: &Router, args: &args::Backup) -> Result<(), F
     for (relative, item) in paths.iter().zip(&items) {
         let path = root.join(relative);
         create(quorate_disk::parent(&path))?;
-        fs::write(&path, item.value.as_bytes()).map_err(cannot("write", &path))?;
+        let file =
+            fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        file.and_then(|mut it| it.write_all(item.value.as_bytes()))
+            .map_err(cannot("write", &path))?;
     }
-    let written = std::collections::BTreeSet::from_iter(paths);
-    others.retain(|it| !written.contains(it.as_path()));
     for other in others {
         print_message(&format!(
             "warning: {} has no key, and was left as it is",
@@ -94,13 +107,11 @@ pub(super) async fn export(client: &Router, args: &args::Backup) -> Result<(), F
     Ok(())
 }
 
-fn check_prefix(prefix: &str) -> Result<(), Failure> {
+pub(super) fn check_prefix(prefix: &str) -> Result<(), Failure> {
     if prefix.is_empty() || prefix.ends_with('/') {
         return Ok(());
     }
-    Err(Failure::usage(format!(
-        "the prefix of a directory must end with a slash; use --prefix {prefix}/"
-    )))
+    Err(Failure::usage(format!("the prefix must end with a slash; use --prefix {prefix}/")))
 }
 
 /// Returns the relative path of a key's file. `all` is sorted by key.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, RestoreSource};
+use quorate_admin::restore::{
+    BATCH_BYTES, BATCH_KEYS, RestoreSource, check_accepted, known_patterns,
+};
 use quorate_cli_common::data::backup_file::open;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, print_message, progress, progress_bar};
@@ -36,7 +38,14 @@ pub(super) async fn import(
     let request = args.common.request;
     let prefix = args.prefix.as_deref().unwrap_or_default();
     let range = prefix_range(prefix);
+    directory::check_prefix(prefix)?;
+    if args.prune && prefix.is_empty() {
+        return Err(Failure::usage(
+            "--prune with an empty prefix would delete every other key; name a prefix",
+        ));
+    }
     let wanted = read_source(args, prefix, &range)?;
+    check_limits(client, &wanted).await?;
     let options = ReadOptions::default().timeout(request.timeout);
     let current = Listing::new(client, Get::of(range), options).all().await?;
     let diff = diff_of(current, wanted, args.prune);
@@ -65,7 +74,7 @@ pub(super) async fn import(
         let count = txn.then.len();
         let resume = match changed {
             0 => "run the command again".to_owned(),
-            _ => format!("{changed} of {keys} were changed; run the command again for the rest"),
+            _ => format!("{changed} of {keys} were changed; another run changes only the rest"),
         };
         let committed = shards::commit(client, txn, request.timeout).await;
         progress("");
@@ -79,6 +88,18 @@ pub(super) async fn import(
     }
     progress("");
     done(format!("changed {keys}"), changed)
+}
+
+/// Finds a key that the cluster would refuse, before a first transaction has changed others.
+async fn check_limits(client: &Router, wanted: &BTreeMap<Key, Put>) -> Result<(), Failure> {
+    let Some(patterns) = known_patterns(client).await else { return Ok(()) };
+    wanted.iter().try_for_each(|(key, put)| {
+        check_accepted(key, &put.value.clone().unwrap_or_default(), &patterns).map_err(|why| {
+            Failure::refused(format!(
+                "nothing was changed, because {key} cannot be imported; {why}"
+            ))
+        })
+    })
 }
 
 /// Returns the permanent keys of the source that are in the range.
@@ -104,7 +125,7 @@ fn read_source(
     if puts.is_empty() {
         // A failed checkout or a wrong prefix must not delete everything.
         return Err(Failure::refused(format!(
-            "nothing was changed: {} has no keys for this prefix; to delete them all, use `quorate delete --prefix`",
+            "nothing was changed: {} has no keys for this prefix; check the path and the prefix",
             path.display()
         )));
     }
@@ -155,7 +176,9 @@ fn transactions(diff: &Diff, fence: &[Compare]) -> Vec<Txn> {
     let mut whole = empty();
     let mut batches = vec![empty()];
     let mut bytes = 0;
-    for (key, edit) in &diff.0 {
+    // Deletes come last, so that an interrupted import has removed nothing that it has not replaced.
+    let (puts, deletes): (Vec<_>, Vec<_>) = diff.0.iter().partition(|(_, it)| it.put.is_some());
+    for (key, edit) in puts.into_iter().chain(deletes) {
         if batches.last().is_some_and(|it| it.then.len() as u64 >= BATCH_KEYS)
             || bytes >= BATCH_BYTES
         {

@@ -75,6 +75,13 @@ fn a_source_or_a_key_that_would_do_damage_is_refused() {
     fs::create_dir(fleet.dir().join("config")).unwrap();
     refuses(&fleet, "import config --prefix app/ --prune --yes", "has no keys");
     refuses(&fleet, "import config --prefix app --prune --yes", "must end with a slash");
+    refuses(&fleet, "import config --prefix= --prune --yes", "would delete every other key");
+    fleet.run_ok(&["export", "keys.jsonl", "--prefix", "app/"]);
+    refuses(&fleet, "import keys.jsonl --prefix app --prune --yes", "must end with a slash");
+    fs::write(fleet.dir().join("config/both"), vec![0; 2 << 20]).unwrap();
+    refuses(&fleet, "import config --prefix app/ --prune --dry-run", "value_bytes_max");
+    fleet.run_ok(&["write", "nested/both/k", "v"]);
+    refuses(&fleet, "export config/ --prefix nested/ --force", "is in the way");
     refuses(&fleet, "export out/ --prefix up/", "is no valid path");
     refuses(&fleet, "export out/ --prefix both/", "both a file and a directory");
     assert!(!fleet.dir().join("out").exists());
