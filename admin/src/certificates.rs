@@ -92,7 +92,8 @@ pub fn issue(
     };
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     // An empty name would put the certificate next to the key of the authority.
-    if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_name) {
+    let has_valid_bytes = holder == CertificateHolder::User || name.bytes().all(is_name);
+    if name.is_empty() || name.starts_with('.') || !has_valid_bytes {
         return Err(AdminError::invalid(format!(
             "'{name}' is not a valid name; use letters, digits, -, _ and ."
         )));

@@ -150,10 +150,11 @@ async fn hold(
         tokio::select! {
             ended = running.wait() => break ended,
             loss = lock.lost_within(timeout) => {
-                let lost = Failure::unavailable(format!("{what} was lost, so the command was stopped"));
-                if let Loss::Unknown(error) = &loss {
-                    print_message(&format!("cannot check {what}: {error}"));
-                }
+                let stopped = format!("{what} was lost, so the command was stopped");
+                let lost = match &loss {
+                    Loss::Unknown(error) => Failure::from(error.clone()).hint(stopped),
+                    _ => Failure::unavailable(stopped),
+                };
                 match loss {
                     // The next holder may already be running.
                     Loss::Gone => running.kill(),

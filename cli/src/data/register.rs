@@ -155,32 +155,35 @@ impl Registration<'_> {
                     Ok(()) = wait_for_key(self.client, &self.key, is_lost) => is_written = false,
                 }
             }
-            if self.needs_lease().await
-                && let Ok(new) = self.grant().await
-            {
-                // Store the lease before writing, so that it is revoked even if the command exits during the write.
-                self.lease = Some(new);
-                is_written = false;
+            let failure = self.restore(&mut is_written).await.err();
+            if let Some(why) = failure.as_ref().filter(|_| !is_reported) {
+                print_message(&format!("cannot write {}; trying again: {why}", self.args.key));
             }
-            if let Some(lease) = self.lease.as_ref().filter(|_| !is_written) {
-                let written = self.write(lease.id()).await;
-                is_written = written.is_ok();
-                if let Some(why) = written.err().filter(|_| !is_reported) {
-                    print_message(&format!("cannot write {}; trying again: {why}", self.args.key));
-                }
-                is_reported = !is_written;
-            }
+            is_reported = failure.is_some();
             sleep(RETRY_INTERVAL).await;
         }
     }
 
+    async fn restore(&mut self, is_written: &mut bool) -> Result<(), Failure> {
+        if self.needs_lease().await? {
+            // Store the lease before writing, so that it is revoked even if the command exits during the write.
+            self.lease = Some(self.grant().await?);
+            *is_written = false;
+        }
+        if let Some(lease) = self.lease.as_ref().filter(|_| !*is_written) {
+            self.write(lease.id()).await?;
+            *is_written = true;
+        }
+        Ok(())
+    }
+
     /// Returns whether a new lease is needed. Asks the cluster instead of trusting the local timer, because leases do
     /// not expire while there is no coordinator.
-    async fn needs_lease(&self) -> bool {
-        let Some(lease) = &self.lease else { return true };
+    async fn needs_lease(&self) -> Result<bool, Error> {
+        let Some(lease) = &self.lease else { return Ok(true) };
         let leases = Leases::of_key(self.client, &self.key);
         let request = self.args.common.request;
-        matches!(leases.keep_alive(lease.id(), request.timeout).await, Ok(None))
+        Ok(leases.keep_alive(lease.id(), request.timeout).await?.is_none())
     }
 }
 

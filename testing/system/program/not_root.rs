@@ -78,7 +78,8 @@ async fn an_email_address_is_a_name_for_every_kind_of_login() {
 async fn the_list_of_roles_can_be_typed_back() {
     let machine = Machine::with_passwords().await;
     for grant in [&["it's {user}/", "--read"][..], &["", "--write"], &["--", "-x/"]] {
-        machine.run_ok("root", &[&["role", "allow", "app"], grant].concat());
+        let mut allow = machine.command(Some("root"), &["role", "allow", "app"]);
+        succeeds(allow.args(grant));
     }
     let listed = machine.run_ok("root", &["role", "list"]);
     machine.run_ok("root", &["role", "remove", "app"]);
@@ -89,4 +90,15 @@ async fn the_list_of_roles_can_be_typed_back() {
     shell.env("QUORATE_SERVER", &machine.server).env("QUORATE_USER", "root");
     succeeds(shell.env("QUORATE_PASSWORD", PASSWORD));
     assert_eq!(machine.run_ok("root", &["role", "list"]), listed);
+}
+
+#[tokio::test]
+async fn register_reports_a_login_that_has_ended() {
+    let machine = Machine::with_passwords().await;
+    let script = "QUORATE_NEW_PASSWORD=another \"$0\" user passwd alice --user alice && sleep 4";
+    let register = ["register", "app/service", "v", "--ttl", "1s"];
+    let mut command = machine.command(Some("alice"), &register);
+    let program = command.get_program().to_owned();
+    let output = command.args(["--", "sh", "-c", script]).arg(program).output().unwrap();
+    assert!(stderr(&output).contains("cannot write app/service"), "{output:?}");
 }
