@@ -39,10 +39,8 @@ pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
 }
 
 async fn wrong_method(method: Method) -> Problem {
-    let why = format!(
-        "this path does not support {method}; use a method listed in the Allow header. To write a \
-         key, use PUT"
-    );
+    let why =
+        format!("this path does not support {method}; use a method listed in the Allow header");
     Problem::new(Code::Invalid, why).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_admin::json::to_json;
-use quorate_client::router::{Leases, LockQueue, Router};
+use quorate_client::router::{LOCKS_PREFIX, Leases, LockQueue, Router};
 use quorate_client::{Error, Key, LeaseId};
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -73,7 +73,7 @@ pub(super) async fn all(client: &Router) -> Result<Json, Error> {
         let Some(holder) = queue.first() else { continue };
         let value = String::from_utf8_lossy(holder.value.as_bytes());
         locks.push(LockJson {
-            name,
+            name: name.strip_prefix(LOCKS_PREFIX).unwrap_or(&name).to_owned(),
             holder: value.chars().take(VALUE_CHARS_MAX).collect::<String>(),
             token: holder.created.0,
             waiting: queue.len() - 1,

@@ -170,7 +170,7 @@ pub(super) async fn delete(
 ) -> Result<Response, Problem> {
     if prefix.is_some() {
         let why =
-            r#"to delete a prefix, POST {"then": [{"delete": {"prefix": "app/"}}]} to /v1/txn"#;
+            r#"to delete a prefix, POST {"then": [{"delete": {"prefix": PREFIX}}]} to /v1/txn"#;
         return Err(Problem::malformed(why));
     }
     let key = key_of(&uri, key)?;

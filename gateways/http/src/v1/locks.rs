@@ -6,7 +6,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use quorate_client::router::command::{ANSWER_BYTES_MAX, Txn};
 use quorate_client::router::{ChangeOptions, Leases, LockQueue, Place, Router, held_condition};
-use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
+use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision, Value};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
@@ -114,9 +114,15 @@ pub(super) async fn lock(
         ));
     }
     let until = Instant::now() + wait.min(caller.login_time_left());
-    let value = value.unwrap_or_default().into();
+    let value = value.map(Value::from);
+    let own = value.clone().unwrap_or_default();
     let place =
-        queue_of(&caller.client, &uri).join(lease.id, value, ChangeOptions::default()).await?;
+        queue_of(&caller.client, &uri).join(lease.id, own, ChangeOptions::default()).await?;
+    if value.is_some_and(|value| value != place.value) {
+        let why =
+            "this lease has joined with another value, which cannot change; release the lock first";
+        return Err(Problem::new(Code::Invalid, why));
+    }
     let Place { key, token, .. } = place;
     let client = caller.waiter();
     let queue = queue_of(&client, &uri);

@@ -27,7 +27,7 @@ async fn a_token_has_the_permissions_of_its_user_and_ends_with_the_password() {
         [401, 401, 403, 200]
     );
     assert_eq!(json(&get(http, "/v1/history/app/k", &alice), 200)["changes"][0]["user"], "alice");
-    for path in ["kv", "kv/k", "history/k", "watch", "watch?after=1", "locks/k"] {
+    for path in ["kv?prefix=k", "kv/k", "history/k", "watch", "watch?after=1", "locks/k"] {
         assert_eq!(get(http, &format!("/v1/{path}"), &alice).0, 403, "{path}");
     }
 

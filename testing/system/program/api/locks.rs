@@ -38,6 +38,7 @@ fn a_lock_is_that_of_the_command_line_and_fences_writes() {
     let waiting = || json(&get(&http, "/v1/locks/jobs/a", ""), 200)["waiting"].clone();
     let held = json(&lock("POST", &first), 200);
     assert_eq!(json(&lock("POST", &first), 200), held, "it is idempotent");
+    assert_eq!(lock("POST", &format!("{first}&value=other")).0, 422);
     assert!(!fleet.run(&["lock", "jobs/a", "--wait", "0", "--", "true"]).status.success());
     assert_eq!(json(&lock("POST", &format!("{second}&wait=50ms")), 409)["code"], "lock_held");
     assert_eq!(waiting(), 0);
