@@ -124,11 +124,11 @@ fn metrics_count_requests_leases_watchers_and_elections() {
     let text = machines.get(coordinator, "/metrics");
     assert!(!text.contains("the-key"), "{text}");
     let metric = |name: &str| machines.metric(coordinator, name);
-    for (operation, outcome) in [("grant", "ok"), ("write", "ok"), ("read", "failed")] {
+    for (operation, outcome) in [("write", "ok"), ("read", "failed")] {
         let name = format!("requests_total{{operation={operation:?},outcome={outcome:?}}}");
         assert_eq!(metric(&name), Some(1), "{text}");
     }
-    assert_eq!(["queue_seconds_count", "leases", "lag"].map(metric), [2, 1, 0].map(Some));
+    assert_eq!(["queue_seconds_count", "leases", "lag"].map(metric), [1, 1, 0].map(Some));
 
     let mut watch = machines.fleet.command(&["watch", "the-key"]).spawn().unwrap();
     let watchers = || (0..3).filter_map(|at| machines.metric(at, "watchers")).sum::<u64>();
@@ -319,10 +319,10 @@ fn the_dashboard_browses_and_edits_keys() {
     enter(browser, "textarea", "still-leased");
     press(browser, "button", "Save");
     see(browser, ".added", "still-leased");
+    assert!(!run(&["ttl", "app/live", "--json"]).contains("null"));
     let elect = ["elect", "scheduler", "--value", "worker-7", "--", "sleep", "60"];
     let mut leader = quorate(cluster.dir(), &elect).spawn().unwrap();
     press(browser, "nav a", "Locks");
-    see(browser, "td", "app/live");
     see(browser, "td", "worker-7");
     leader.kill().unwrap();
     leader.wait().unwrap();

@@ -110,7 +110,7 @@ fn one_transaction_moves_money_only_if_there_is_enough() {
     assert_eq!(run_ok(dir, &["read", "a"]), "8\n");
     run_ok(dir, &["write", "c", "x"]);
     let (code, _, said) = run(&cluster, &["txn", "add c"]);
-    assert!(code == 3 && said.contains("the value of c is 'x'"), "{said}");
+    assert!(code == 3 && said.contains("the value of c is not an integer"), "{said}");
     // Only the branch that is taken requires numeric values and sums that do not overflow.
     let largest = format!("write c {}", i64::MAX);
     run_ok(dir, &["txn", "if c = x", &largest, "else", "add c"]);

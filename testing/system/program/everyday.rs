@@ -46,7 +46,7 @@ fn ls_shows_one_level_and_keys_expire() {
     assert_eq!(run_ok(dir, &["settings", "get", "history_keep"]), "10m\n");
     assert_eq!(code(&["settings", "get", "none"]), 2);
     run_ok(dir, &["role", "allow", "readers", "a/", "--read"]);
-    assert!(run_ok(dir, &["role", "list"]).contains("role readers: read a/*"));
+    assert!(run_ok(dir, &["role", "list"]).contains("role allow readers a/ --read"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::router::command::{Attempt, ShardCommand, Txn};
-use quorate_client::router::{ChangeOptions, EntryId, ShardId};
+use quorate_client::router::{ChangeOptions, EntryId, LockQueue, ShardId};
 use quorate_client::{Client, Error};
 use quorate_harness::{Outside, TIMEOUT, quorate, stderr, stdout, succeeds, wait_until};
 use quorate_protocol::ids::AttemptId;
@@ -223,7 +223,10 @@ fn a_move_does_not_divide_the_queue_of_a_lock() {
     let cluster = two_shards();
     expect(&run(&cluster, "shard move 2 --from locks/job/8"), 2, "inside the queue of a lock");
     let client = cluster.client(1);
-    let _held = cluster.block_on(client.lock("jobs/nightly", TIMEOUT)).unwrap();
+    // An etcd client can place a queue anywhere.
+    let lease = cluster.block_on(client.lease_for("jobs/nightly/", TIMEOUT)).unwrap();
+    let queue = LockQueue::at(client.router(), "jobs/nightly");
+    cluster.block_on(queue.join(lease.id(), "".into(), ChangeOptions::default())).unwrap();
     expect(&run(&cluster, "shard move 2 --from jobs/nightly/g"), 3, "the prefix 'jobs/nightly/'");
     expect(&run(&cluster, "shard move 2 --prefix jobs/nightly/"), 0, "1 key moved");
 }

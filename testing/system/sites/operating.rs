@@ -232,15 +232,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     // Avoid `assert_eq!`, because the backups are too long to print.
     assert!(observer.run_ok(&["backup", "-"]) == wanted);
     fleet.kill(0);
-    // The backup skips the lock's key, because only a coordinator knows its remaining TTL.
-    expect(
-        &observer.run(&["backup", "stale.jsonl", "--level", "stale"]),
-        0,
-        "skipped 1 key with a TTL",
-    );
-    let stale = std::fs::read_to_string(fleet.dir().join("stale.jsonl")).unwrap();
-    let is_lasting = |line: &&str| !line.contains("ttl_ms") && !line.contains("crc32c");
-    assert!(stale.lines().skip(1).filter(is_lasting).eq(wanted.lines().skip(1).filter(is_lasting)));
+    assert!(observer.run_ok(&["backup", "-", "--level", "stale"]) == wanted);
 
     observer.stop();
     let dir = fleet.dir();
