@@ -6,6 +6,7 @@
 //! affect no command's result: only the coordinator acts on them, by ordering a `Revoke`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher as _;
 
 use quorate_protocol::access::Name;
 use quorate_protocol::command::{Answer, CommandError, LEASES_OF_USER_MAX, Range};
@@ -13,7 +14,7 @@ use quorate_protocol::ids::{ClientId, Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::{Millis, Moment};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use siphasher::sip::SipHasher13;
 
 use crate::Store;
 use crate::record::Record;
@@ -251,17 +252,19 @@ impl Store {
     }
 
     /// Returns an unused id for the TTL that an entry gives to a key. The key makes it differ from the ids of other
-    /// shards. The writer's random id keeps other users from computing it, and so from finding out that the key exists.
+    /// shards. The writer's random id is the secret of the hash. Other users could otherwise compute the id, and ask for
+    /// that lease to find out whether the key exists.
     pub(crate) fn new_ttl_id(&self, key: &Key, entry: Index, writer: Option<ClientId>) -> LeaseId {
-        let writer = writer.map_or(0, |client| client.0 as u64);
-        let mut hash = xxh3_64_with_seed(key.as_bytes(), entry.0 ^ writer);
+        let secret = writer.map_or(0, |client| client.0);
+        let mut hasher = SipHasher13::new_with_key(&secret.to_le_bytes());
+        hasher.write(key.as_bytes());
         loop {
+            hasher.write(&entry.0.to_le_bytes());
             // The highest bit is zero, for languages with signed integers only.
-            let id = LeaseId(hash >> 1);
+            let id = LeaseId(hasher.finish() >> 1);
             if id != LeaseId::NONE && self.leases.get(id).is_none() && !self.is_reserved(id) {
                 return id;
             }
-            hash = xxh3_64_with_seed(&hash.to_le_bytes(), entry.0);
         }
     }
 }
