@@ -173,8 +173,8 @@ pub(crate) enum QuotaCommand {
     Set {
         /// The key prefix, such as team-a/. It must not overlap the prefix of another quota
         prefix: String,
-        /// The size limit, such as 64MiB. Each key uses the size of its name and value plus 200 bytes. In a sharded
-        /// cluster, the limit applies to each shard separately
+        /// The size limit, such as 64MiB. Each key uses the size of its name and value plus 200 bytes, and a TTL adds
+        /// about 300. In a sharded cluster, the limit applies to each shard separately
         #[arg(value_parser = parse_size)]
         size: u64,
     },

@@ -145,7 +145,7 @@ pub(crate) struct Serve {
     /// The data directory of this machine
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
     pub(crate) data: PathBuf,
-    /// When creating a cluster, allow only letters and digits in keys and values
+    /// When creating a cluster, allow only letters and digits in keys and values. This rules out `add`
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
@@ -181,7 +181,7 @@ pub(crate) struct Server {
     /// The data directory of the server
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-server")]
     pub(crate) data: PathBuf,
-    /// When creating a cluster, allow only letters and digits in keys and values
+    /// When creating a cluster, allow only letters and digits in keys and values. This rules out `add`
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]

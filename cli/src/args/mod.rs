@@ -365,7 +365,7 @@ pub(crate) struct Start {
     /// Store the data in a temporary directory that is deleted when the cluster stops
     #[arg(long, env = "QUORATE_TEMPORARY", value_parser = FalseyValueParser::new())]
     pub(crate) temporary: bool,
-    /// When creating a cluster, allow only letters and digits in keys and values
+    /// When creating a cluster, allow only letters and digits in keys and values. This rules out `add`
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
