@@ -18,8 +18,8 @@ groups:
           summary: "The sink at {{ $labels.instance }} is {{ $value | humanize }} revisions behind, and falling further behind."
           action: "Check the load and the disk of the sink's database."
       - alert: QuorateSinkGap
-        expr: delta(quorate_sink_gaps[1h]) > 0
+        expr: quorate_sink_gaps > 0
         labels: { severity: critical }
         annotations:
           summary: "The database of the sink at {{ $labels.instance }} has lost changes."
-          action: "The table `gaps` lists the lost revisions. The sink fills them if a database in --fill-from has them. To prevent further gaps, raise the setting history_bytes."
+          action: "The table `gaps` lists the lost revisions. The sink fills them if a database in --fill-from has them. To prevent further gaps, raise the setting history_bytes. The alert lasts until you accept the gap: see docs/guides/sites.md."

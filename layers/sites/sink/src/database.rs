@@ -136,13 +136,13 @@ pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail
 /// Deletes one batch of the oldest revisions that are older than `keep`. Returns the number of deleted rows.
 ///
 /// The deleted revisions are recorded as a gap. Otherwise a sink that copies from this database would assume that those
-/// revisions had no changes.
+/// revisions had no changes. A row with a time in the future is deleted together with the rows that follow it.
 pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fault> {
     let sql = format!(
         "SELECT history, revision FROM (
             SELECT history, revision,
                 bool_and(time < now() - make_interval(secs => $1)) OVER (ORDER BY history, revision) AS is_old
-            FROM (SELECT history, revision, time FROM changes ORDER BY 1, 2 LIMIT {ROWS_MAX}) AS oldest
+            FROM (SELECT history, revision, time FROM changes WHERE time <= now() ORDER BY 1, 2 LIMIT {ROWS_MAX}) AS oldest
         ) AS judged WHERE is_old ORDER BY 1 DESC, 2 DESC LIMIT 1"
     );
     let Some(last) = client.query_opt(&sql, &[&keep.as_secs_f64()]).await? else { return Ok(0) };
