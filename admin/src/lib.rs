@@ -11,7 +11,6 @@
 //! * [`certificates`]: the certificate authority of a cluster.
 //! * [`backup`]: defines the backup format and takes backups.
 //! * [`restore`]: writes a backup to a cluster.
-//! * `spool_position`: the value by which a restore recognises a spool.
 //! * [`shards`]: runs a step on each shard.
 //! * [`json`]: the shared parts of JSON output.
 //! * `error`, `progress`: the errors and progress reports of these procedures.
@@ -29,7 +28,6 @@ mod usage;
 pub mod certificates;
 pub mod backup;
 pub mod restore;
-mod spool_position;
 pub mod shards;
 pub mod json;
 mod error;
@@ -39,5 +37,4 @@ pub use access::Access;
 pub use error::{AdminError, ErrorKind, NoServer, OperatorError};
 pub use operator::{ClusterStatus, NodeReport, Operator};
 pub use progress::Progress;
-pub use spool_position::SpoolPosition;
 pub use usage::Usage;

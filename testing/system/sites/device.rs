@@ -18,9 +18,9 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// The command of a spool in the directory `name` of the fleet.
+    /// The command of a spool in the directory `name` of the fleet, which needs no sink.
     pub(crate) fn command(fleet: &Fleet, name: &str, more: &[&str]) -> Command {
-        fleet.command(&[&["spool", KEY, "--dir", name], more].concat())
+        fleet.command(&[&["spool", KEY, "--dir", name, "--no-sink"], more].concat())
     }
 
     pub(crate) fn start(fleet: &Fleet, name: &str, more: &[&str]) -> Self {
@@ -60,7 +60,7 @@ impl Device {
         serde_json::from_str(&stdout(&output)).unwrap_or_default()
     }
 
-    /// Waits until the spool has read `read` lines in total, of which `waiting` are not published yet.
+    /// Waits until the spool has read `read` lines in total, of which `waiting` are not confirmed yet.
     #[track_caller]
     pub(crate) fn wait_for(&self, read: u64, waiting: u64) {
         wait_until(&format!("{read} lines are read, and {waiting} wait"), || {

@@ -142,9 +142,6 @@ impl Scene {
         self.settle();
         self.write_some();
         self.kill(Victim::Sink(site));
-        // Save the minute for which the device would wait for this sink. The next sink turns pacing on again.
-        let cursor = self.databases[site].query("SELECT cursor FROM sink");
-        self.fleet.run_ok(&["cursor", "pace", &cursor, "--off"]);
         self.kill(Victim::Database(site));
         self.kill(Victim::Machine(site));
         self.away = Some(site);
@@ -169,9 +166,10 @@ impl Scene {
     fn settle(&mut self) {
         self.present().into_iter().for_each(|victim| self.revive(victim));
         self.publish_all();
+        let position = self.fleet.run_ok(&["read", &format!("{KEY}.spool")]);
         let sql = format!(
-            "SELECT count(*) FROM current WHERE key_text = '{KEY}.spool' AND value_text LIKE '%L{}C%'",
-            self.readings.len()
+            "SELECT count(*) FROM current WHERE key_text = '{KEY}.spool' AND value_text = '{}'",
+            position.trim()
         );
         for site in self.present_sites() {
             wait_until(&format!("site {site} has caught up"), || {
@@ -183,7 +181,7 @@ impl Scene {
 
     fn publish_all(&mut self) {
         let present = self.present().into_iter();
-        present.filter(|it| matches!(it, Victim::Machine(_))).for_each(|it| self.revive(it));
+        present.for_each(|it| self.revive(it));
         self.device.wait_for(self.readings.len() as u64, 0);
         self.durable = self.readings.len();
     }
@@ -197,27 +195,14 @@ impl Scene {
             text
         };
         let expected: Vec<_> = self.readings.iter().map(brief).collect();
-        // Query both tables. `readings` would hide a line that was published twice, and `changes` would hide a line
-        // with a wrong timestamp.
-        let queries = [
-            format!("SELECT {value} FROM readings ORDER BY device_time"),
-            format!(
-                "SELECT {value} FROM changes WHERE key_text = '{KEY}' ORDER BY revision, ordinal"
-            ),
-        ];
+        let sql = format!("SELECT {value} FROM readings ORDER BY device_time");
         for (site, database) in self.databases.iter().enumerate() {
-            for sql in &queries {
-                let found = database.query(sql);
-                let found: Vec<_> = found.lines().collect();
-                for (index, expected) in expected.iter().enumerate() {
-                    assert_eq!(
-                        found.get(index),
-                        Some(&&**expected),
-                        "site {site}, row {index}: {sql}"
-                    );
-                }
-                assert_eq!(found.len(), expected.len(), "site {site}: {sql}");
+            let found = database.query(&sql);
+            let found: Vec<_> = found.lines().collect();
+            for (index, expected) in expected.iter().enumerate() {
+                assert_eq!(found.get(index), Some(&&**expected), "site {site}, row {index}");
             }
+            assert_eq!(found.len(), expected.len(), "site {site}");
             for table in ["changes", "current"] {
                 let sql = format!("SELECT md5(row::text) FROM {table} AS row ORDER BY 1");
                 let is_same = database.query(&sql) == self.databases[0].query(&sql);
@@ -307,5 +292,6 @@ impl Scene {
 
 /// Starts the device, with a timeout so short that some batches get no response.
 fn start_device(fleet: &Fleet) -> Device {
-    Device::start(fleet, "spool", &["--offline-after", "200ms", "--timeout", "500ms"])
+    let args = ["spool", KEY, "--dir", "spool", "--offline-after", "200ms", "--timeout", "500ms"];
+    Device::spawn(fleet, "spool", fleet.command(&args))
 }

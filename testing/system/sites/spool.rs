@@ -1,4 +1,4 @@
-//! `quorate spool`, with a cluster of one machine.
+//! `quorate spool`, with a cluster of one machine and no sink.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -202,30 +202,15 @@ fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     device.write("3\n");
     device.wait_for(3, 1);
 
+    device.signal(Signal::STOP);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
-    device.wait_for_log("this is a new cluster");
-    // Pause the spool only so that the test knows the revision before its line.
-    device.signal(Signal::STOP);
     fleet.run_ok(&["restore", "backup"]);
     let restored = mark(&fleet);
     device.signal(Signal::CONT);
     assert_ends((device.finish(), device.log()), 0, "has no record of lines 2 to 2");
     assert_eq!(Vec::from_iter(events(&fleet, restored).iter().map(|it| &it["value"])), ["3"]);
-}
-
-#[test]
-fn a_spool_keeps_its_lines_from_a_new_cluster_until_an_operator_releases_it() {
-    let old = Fleet::founded(1);
-    assert_ends(spool(&old, "a", &[], "1\n"), 0, "");
-    let new = Fleet::founded(1);
-    let mut device = Device::start(&old, "a", &["--server", &new.addresses[0]]);
-    device.write("2\n");
-    device.wait_for_log("this is a new cluster");
-    new.run_ok(&["write", POSITION_KEY, ""]);
-    assert_ends((device.finish(), device.log()), 0, "has no record of lines 1 to 1");
-    assert_eq!(events(&new, 2)[0]["value"], "2");
 }
 
 #[test]
@@ -287,6 +272,7 @@ fn a_directory_has_one_process_and_one_key() {
     fails(&["other", "--dir", "a"], "is the spool for the key boiler/temperature");
     fails(&[KEY, "--dir", "."], "files that do not belong to a spool");
     fails(&[KEY, "--dir", "a", "--position-key", KEY], "must be different");
+    fails(&[KEY, "--dir", "a", "--position-key", "p"], "must end with .spool");
     fails(&["--status", "--dir", "nowhere"], "check --dir");
 }
 
@@ -389,7 +375,8 @@ fn a_full_spool_stops_reading_or_drops_its_oldest_lines() {
 fn a_disk_that_fails_ends_the_input_and_loses_no_durable_line() {
     let fleet = Fleet::founded(1);
     // Limit files to one block of 512 or 1,024 bytes.
-    let script = r#"trap '' XFSZ; ulimit -f 1; exec "$0" spool "$1" --dir a --server "$2""#;
+    let script =
+        r#"trap '' XFSZ; ulimit -f 1; exec "$0" spool "$1" --dir a --no-sink --server "$2""#;
     let mut command = Command::new("sh");
     command.args(["-c", script, quorate_harness::program(), KEY, &fleet.addresses[0]]);
     command.env_clear().current_dir(fleet.dir());

@@ -1,5 +1,5 @@
 //! The database's cursor in the cluster. Its only purpose is to keep the cluster from compacting changes that the
-//! database does not have yet. As a *pacing* cursor, it also makes spools wait while the sink is far behind.
+//! database does not have yet.
 //!
 //! The sink reads its position from the database, never from the cursor. It is therefore harmless if the cursor lags,
 //! or if another sink holds it. If the database is rolled back, the cursor moves back too.
@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use quorate_client::router::command::{
-    CommandError, CursorChange, CursorError, CursorName, Operation, Range, SetCursor, Txn,
+    CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
 };
-use quorate_client::router::{ChangeOptions, Cursors, Denial, Refused, Router};
+use quorate_client::router::{ChangeOptions, Denial, Refused, Router};
 use quorate_client::{Client, Error as ClientError, Lease, Revision};
 use quorate_protocol::access::Forbidden;
 use tokio::time::{Instant, timeout};
@@ -19,10 +19,7 @@ use crate::error::{Error, Fault};
 /// The minimum interval between two moves of the cursor, unless the sink is busy. Each move creates a revision.
 const MOVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The pause between two attempts to make the cursor a pacing cursor.
-const PACE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The cursor moves at once after the sink has written this many bytes, because spools may be waiting for the move.
+/// The cursor moves at once after the sink has written this many bytes, so that it keeps little history needlessly.
 const BUSY_BYTES: usize = 64 << 10;
 
 /// The maximum time for the last move and the release of the cursor, so that a sink stops quickly during an outage.
@@ -49,8 +46,6 @@ pub(crate) struct Cursor {
     /// The approximate size of the changes that the sink has written since the last move.
     written_bytes: usize,
     may_move_at: Instant,
-    /// The time of the next attempt to make the cursor a pacing cursor. `None` once the outcome is known.
-    pace_at: Option<Instant>,
     /// The time since which another reader has held the cursor.
     refused_since: Option<Instant>,
     has_warned: bool,
@@ -67,7 +62,6 @@ impl Cursor {
             wanted: Revision(0),
             written_bytes: 0,
             may_move_at: Instant::now(),
-            pace_at: Some(Instant::now()),
             refused_since: None,
             has_warned: false,
         }
@@ -80,9 +74,6 @@ impl Cursor {
         self.written_bytes += written_bytes;
         if self.is_move_due() {
             self.move_now().await?;
-        }
-        if self.at.is_some() && self.pace_at.is_some_and(|at| at <= Instant::now()) {
-            self.pace().await;
         }
         Ok(())
     }
@@ -102,31 +93,6 @@ impl Cursor {
         is_urgent || (!may_stay && Instant::now() >= self.may_move_at)
     }
 
-    /// Makes the cursor a pacing cursor. Only an administrator may do so.
-    async fn pace(&mut self) {
-        let cursors = Cursors::new(&self.client);
-        let outcome = async {
-            let all = cursors.list(MOVE_TIMEOUT).await?;
-            if all.iter().any(|it| it.cursor.name == self.name && it.pacing.is_some()) {
-                return Ok(());
-            }
-            let change = CursorChange::SetPacing { name: self.name.clone(), paces: true };
-            cursors.administer(change, MOVE_TIMEOUT).await
-        };
-        self.pace_at = match outcome.await {
-            Ok(()) => None,
-            Err(ClientError::Refused(Refused::Denied(_))) => {
-                tracing::warn!(
-                    "spools do not wait for this sink, and can outrun it; ask root to run `quorate \
-                     cursor pace {}`",
-                    self.name
-                );
-                None
-            }
-            Err(_) => Some(Instant::now() + PACE_INTERVAL),
-        };
-    }
-
     async fn move_now(&mut self) -> Result<(), Fault> {
         match self.set().await {
             Ok(()) => {
@@ -139,8 +105,7 @@ impl Cursor {
             }))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
                     "user {user} may not {what}; start the sink as the same user as before, or \
-                     ask root to run `quorate cursor remove {}`",
-                    self.name
+                     give the database another name in the column `cursor` of its table `sink`"
                 ))));
             }
             // The cluster's revision is lower than the database's position. End this attempt, so that the next attempt
@@ -149,7 +114,7 @@ impl Cursor {
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
                     "{error}; a sink holds its cursor with a lease, so its user needs permission \
-                     to write at least one key"
+                     to write its receipts, under `receipts/`"
                 ))));
             }
             // A sink that was killed holds the cursor until its lease expires.
@@ -197,8 +162,6 @@ impl Cursor {
         let moved = self.client.txn_with(txn, ChangeOptions::default().timeout(MOVE_TIMEOUT)).await;
         if matches!(moved, Err(ClientError::Failed(CommandError::NoLease { .. }))) {
             self.lease = None;
-            // Without the lease, the cursor may have been removed, and would then come back as an ordinary cursor.
-            self.pace_at = Some(Instant::now());
         }
         moved?;
         self.at = Some(self.wanted);

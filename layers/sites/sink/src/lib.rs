@@ -19,6 +19,7 @@
 //! * `report`, `metrics`: log messages and metrics.
 //! * `source`: reads the cluster.
 //! * `cursor`: keeps the cluster from compacting unread changes.
+//! * `receipts`: tells spools which lines they may delete.
 //! * `sibling`: fills gaps from other databases.
 //! * `database`, `gap`: the sink's own tables. `schema.sql` defines the tables.
 //! * `row`: converts changes to rows.
@@ -26,8 +27,8 @@
 //! * `target`: URLs and connections, with their credentials in `password` and `tls`, and their timeout in `timeout`.
 //! * `position`, `error`: plain data.
 //!
-//! The sink deliberately keeps no state outside the database, and writes nothing to the cluster except the cursor and
-//! its lease.
+//! The sink deliberately keeps no state outside the database, and writes nothing to the cluster except receipts, the
+//! cursor and its lease.
 
 mod command;
 mod sink;
@@ -35,6 +36,7 @@ mod report;
 mod metrics;
 mod source;
 mod cursor;
+mod receipts;
 mod sibling;
 mod database;
 mod gap;

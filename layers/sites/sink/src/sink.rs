@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_client::router::command::{Get, Range};
 use quorate_client::router::{Listing, Router};
 use quorate_client::{Key, Revision};
+use quorate_delivery::is_receipt;
 use quorate_protocol::ids::ClusterId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -18,6 +19,7 @@ use crate::database::{self, Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::metrics::Metrics;
 use crate::position::{SinkPosition, Tail};
+use crate::receipts::Receipts;
 use crate::report::Report;
 use crate::row::Row;
 use crate::sibling::Siblings;
@@ -67,6 +69,7 @@ pub struct Sink {
     config: Config,
     report: Report,
     cursor: Option<Cursor>,
+    receipts: Receipts,
     /// Whether the database has accepted the sink at least once. Before that, a refusal is more likely a configuration
     /// mistake than an incident.
     has_started: bool,
@@ -86,6 +89,7 @@ impl Sink {
             config,
             report: Report::new(),
             cursor: None,
+            receipts: Receipts::default(),
             has_started: false,
             overtaken: 0,
             pause: PAUSE_MIN,
@@ -268,8 +272,10 @@ impl Sink {
             self.cursor =
                 Some(Cursor::new(self.client.clone(), stored.cursor.clone(), self.range()));
         }
-        let needed = if source.continues(position) { position.revision } else { Revision(0) };
-        self.move_cursor(needed.max(source.oldest), 0).await
+        // A database that cannot commit keeps its cursor where it is, so that `status` shows what it has lost.
+        let is_known = position != SinkPosition::START && source.has_history_of(position);
+        let needed = if is_known { position.revision.min(source.newest) } else { source.oldest };
+        self.move_cursor(needed, 0).await
     }
 
     /// Records a gap, and moves the position to the changes that the cluster still has.
@@ -297,7 +303,11 @@ impl Sink {
         let mut listing = Listing::new(&self.client, all, source::read_options());
         let time_field = self.config.time_field.as_deref();
         while let Some(items) = listing.next().await? {
-            let rows: Vec<_> = items.iter().map(|item| Row::of_item(item, time_field)).collect();
+            let rows: Vec<_> = items
+                .iter()
+                .filter(|item| !is_receipt(&item.key))
+                .map(|item| Row::of_item(item, time_field))
+                .collect();
             timeout.wait(advance.put_current(&rows)).await?;
         }
         timeout.wait(advance.commit()).await?;
@@ -385,6 +395,7 @@ impl Sink {
                     timeout.wait(Advance::begin(&mut connection.client, position, to)).await?;
                 timeout.wait(advance.add_changes(rows)).await?;
                 timeout.wait(advance.commit()).await?;
+                self.receipts.write(&self.cluster, &changes).await;
                 position = to;
                 self.pause = PAUSE_MIN;
                 self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);

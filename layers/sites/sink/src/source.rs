@@ -8,6 +8,7 @@ use quorate_client::router::command::{
 };
 use quorate_client::router::{QueryResult, ReadOptions, Router, ShardListing, poll};
 use quorate_client::{Error, Key, Revision};
+use quorate_delivery::is_receipt;
 use quorate_protocol::ids::{ClusterId, Epoch};
 use quorate_protocol::rpc::kv::Watch;
 use tokio::sync::mpsc;
@@ -174,7 +175,8 @@ impl SourceCluster {
                 }
                 Err(error) => return Err(error),
             };
-            for change in polled.changes.iter().take_while(|it| it.revision <= tail.through) {
+            let stored = polled.changes.iter().filter(|it| !is_receipt(&it.key));
+            for change in stored.take_while(|it| it.revision <= tail.through) {
                 if Some((change.revision, change.time)) != tail.last {
                     return Ok(false);
                 }
@@ -203,7 +205,7 @@ impl SourceCluster {
             watch.eager = tail.through < self.newest;
             let polled = poll(client, watch.clone(), POLL_TIMEOUT).await?;
             watch.after = polled.up_to;
-            pending.extend(polled.changes);
+            pending.extend(polled.changes.into_iter().filter(|it| !is_receipt(&it.key)));
             let through = polled.up_to.revision;
             if through <= tail.through {
                 continue;

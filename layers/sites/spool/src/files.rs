@@ -2,10 +2,9 @@
 //!
 //! | name | contents |
 //! | --- | --- |
-//! | `spool` | the spool's id and key; written once |
+//! | `spool` | the spool's id and key |
 //! | `NUMBER.lines` | a segment, named after its first line |
 //! | `done` | the mark of the last line that is no longer waiting, and its end in its segment |
-//! | `cluster` | the id of the cluster that the spool belongs to |
 //! | `partial` | identifies the input, while the spool has read only the start of a line from it |
 //! | `refused`, `refused.old` | the newest lines that the cluster refused |
 //! | `damaged` | the most recent bytes that could not be read |
@@ -16,14 +15,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, DirectoryOwner};
-use quorate_protocol::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::segment::{MARK_BYTES, Mark, SegmentPosition, records};
 
 const OWNER: DirectoryOwner = DirectoryOwner { role: "spool", file: "spool", lock: "lock" };
 pub const DONE: &str = "done";
-const CLUSTER: &str = "cluster";
 pub const PARTIAL: &str = "partial";
 pub const REFUSED: &str = "refused";
 pub const DAMAGED: &str = "damaged";
@@ -85,7 +82,7 @@ pub fn claim(dir: &Path, key: &str) -> Result<(Identity, File), OpenError> {
         error => OpenError::Directory(error),
     })?;
     if !dir.join(OWNER.file).exists() {
-        create(dir, key).map_err(OpenError::Create)?;
+        write_new_id(dir, key).map_err(OpenError::Create)?;
     }
     let identity = Identity::read(dir)?;
     if identity.key != key {
@@ -95,11 +92,13 @@ pub fn claim(dir: &Path, key: &str) -> Result<(Identity, File), OpenError> {
     Ok((identity, lock))
 }
 
-fn create(dir: &Path, key: &str) -> io::Result<()> {
+/// Gives the spool in `dir` a new id, durably.
+pub fn write_new_id(dir: &Path, key: &str) -> io::Result<String> {
     let id = getrandom::u64()
         .map_err(|error| io::Error::other(format!("cannot generate a random id: {error}")))?;
     let new = Identity { format: FORMAT, id: format!("{id:016x}"), key: key.to_owned() };
-    quorate_disk::replace(dir, OWNER.file, &serde_json::to_vec(&new)?)
+    quorate_disk::replace(dir, OWNER.file, &serde_json::to_vec(&new)?)?;
+    Ok(new.id)
 }
 
 #[derive(Clone, Debug)]
@@ -163,15 +162,6 @@ pub fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// none.
 pub fn read_done(dir: &Path) -> SegmentPosition {
     SegmentPosition::decode(&fs::read(dir.join(DONE)).unwrap_or_default())
-}
-
-/// Returns the id in the file `cluster`, or `None` if the spool has not reached a cluster yet.
-pub fn read_cluster(dir: &Path) -> Option<ClusterId> {
-    fs::read_to_string(dir.join(CLUSTER)).ok()?.parse().ok()
-}
-
-pub fn write_cluster(dir: &Path, cluster: ClusterId) -> io::Result<()> {
-    quorate_disk::replace(dir, CLUSTER, cluster.to_string().as_bytes())
 }
 
 /// Appends a line to the file `refused`, durably.

@@ -1,8 +1,8 @@
-//! `quorate spool`: publishes a device's readings exactly once. They wait in a durable queue on its own disk while the
-//! cluster is unreachable. See `docs/guides/sites.md`.
+//! `quorate spool`: publishes a device's readings. They wait in a durable queue on its own disk until a database has
+//! them. The protocol is in `quorate_delivery`. See `docs/guides/sites.md`.
 //!
 //! * `command`: the arguments, the input, and publishing.
-//! * [`queue`]: appends lines, and returns the oldest ones until the caller has published them.
+//! * [`queue`]: appends lines, and returns the oldest ones until the caller deletes them.
 //! * [`files`]: the directory and its lock.
 //! * [`segment`]: the file format.
 //!

@@ -1,8 +1,8 @@
-//! The on-disk queue of lines that wait to be published.
+//! The on-disk queue of lines that wait to be confirmed.
 //!
 //! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines is
 //! waiting. If a waiting line is corrupt, the rest of its segment is lost, but the spool continues, because devices
-//! usually run unattended. Published lines are never read again, so their corruption is harmless.
+//! usually run unattended. Confirmed lines are never read again, so their corruption is harmless.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use quorate_delivery::Lines;
 use quorate_disk::RecordFile;
 
 use crate::files::{self, DAMAGED, DONE, Segment};
@@ -116,10 +117,10 @@ impl Queue {
     /// sync. Returns the number of appended lines. After an error, the caller must not append again.
     pub fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
         let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
-        if self.newest().bytes >= segment_bytes {
+        if self.newest_segment().bytes >= segment_bytes {
             self.begin_segment()?;
         }
-        let offset = self.newest().bytes;
+        let offset = self.newest_segment().bytes;
         let mut last = self.last;
         let mut bytes = Vec::new();
         for line in lines {
@@ -130,10 +131,10 @@ impl Queue {
         }
         // Open the file each time, so that a deleted segment causes an error instead of accepting lines that can never
         // be read.
-        let mut file = RecordFile::reopen(&self.newest().path, offset)?;
+        let mut file = RecordFile::reopen(&self.newest_segment().path, offset)?;
         file.append(&bytes);
         file.sync()?;
-        self.newest().bytes = file.end();
+        self.newest_segment().bytes = file.end();
         let count = last.number - self.last.number;
         self.last = last;
         Ok(count as usize)
@@ -205,7 +206,7 @@ impl Queue {
         }
     }
 
-    fn newest(&mut self) -> &mut Segment {
+    fn newest_segment(&mut self) -> &mut Segment {
         self.segments.back_mut().expect("there is always a segment")
     }
 
@@ -226,8 +227,27 @@ impl Queue {
             fs::remove_file(&self.segments[0].path)?;
             self.segments.pop_front();
         }
-        // No sync is needed: the cluster's position key is authoritative. This mark matters only if that key is lost.
+        // No sync is needed: after a power failure, the position key or the receipt moves this mark again.
         self.done_file.write_all_at(&self.done.encode(), 0)
+    }
+}
+
+impl Lines for Queue {
+    fn deleted(&self) -> u64 {
+        self.done.mark.number
+    }
+
+    fn newest(&self) -> u64 {
+        self.last.number
+    }
+
+    fn sum_of(&self, line: u64) -> io::Result<Option<u32>> {
+        let mark = if line == self.deleted() { self.done.mark } else { self.find(line)?.mark };
+        Ok((mark.number == line).then_some(mark.sum))
+    }
+
+    fn delete_through(&mut self, line: u64) -> io::Result<()> {
+        self.finish(self.find(line)?)
     }
 }
 

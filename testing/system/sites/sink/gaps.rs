@@ -30,7 +30,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     site.apply([Operation::Delete(Delete::of(Range::Key(key("goes")))), reading("r", 1, "missed")]);
     let missed = site.apply([put("comes", b"\xff".to_vec())]);
     for cursor in away {
-        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap()]);
+        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap(), "--force"]);
     }
     site.catch_up(&whole, &[]);
     // The cursor of the sink `whole` keeps this change in the history.
@@ -78,7 +78,8 @@ fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
     site.catch_up(whole, &[]);
     site.postgres.query(
         "UPDATE whole.changes SET time = time - interval '91 days' WHERE coalesce(value_text, '') NOT IN ('kept', 'last');
-        UPDATE whole.changes SET time = time - interval '89 days' WHERE value_text = 'kept'",
+        UPDATE whole.changes SET time = time - interval '89 days' WHERE value_text = 'kept';
+        UPDATE whole.changes SET time = now() + interval '9 years' WHERE revision = (SELECT min(revision) FROM whole.changes)",
     );
     site.catch_up(whole, &["--keep", "90d"]);
     assert_eq!(
@@ -98,7 +99,7 @@ fn write_and_drop(site: &Site, value: &str, present: &str) {
     site.catch_up(present, &[]);
     let kept = site.postgres.try_query_at(present, "SELECT cursor FROM sink").unwrap();
     for cursor in site.cursors().iter().filter(|it| it["cursor"] != kept) {
-        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap()]);
+        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap(), "--force"]);
     }
     site.drop_history(revision);
 }

@@ -5,7 +5,7 @@ mod rows;
 mod faults;
 mod gaps;
 mod adopting;
-mod pacing;
+mod receipts;
 mod login;
 mod page;
 mod tunnel;

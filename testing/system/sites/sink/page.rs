@@ -1,8 +1,9 @@
 //! Follows `docs/guides/sites.md`.
 
-use quorate_harness::{assert_frozen_metrics, free_address, quorate, stderr};
+use quorate_harness::{assert_frozen_metrics, free_address, quorate, stderr, wait_until};
 
 use super::site::{Running, Site, put, reading};
+use crate::sites::device::Device;
 
 const PAGE: &str = include_str!("../../../../docs/guides/sites.md");
 
@@ -53,11 +54,14 @@ fn the_commands_and_the_sql_of_the_page_work() {
     }
     run_as("root", &["write", "sensors/boiler/limit", "90"]);
     let sink = ["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"];
-    assert!(run_as("sink", &sink).contains("ask root to run `quorate cursor pace sink."));
-    let cursor = site.postgres.try_query_at(&url("reader"), "SELECT cursor FROM sink").unwrap();
-    run_as("root", &["cursor", "pace", &cursor]);
-    assert!(!run_as("sink", &sink).contains("cursor pace"));
-    run_as("boiler", &["write", "sensors/boiler/water.spool", "position"]);
+    let mut spool = site.fleet.command(&["spool", "sensors/boiler/air", "--dir", "air"]);
+    spool.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");
+    let mut device = Device::spawn(&site.fleet, "air", spool);
+    device.write("18\n");
+    wait_until("the line is confirmed", || {
+        run_as("sink", &sink);
+        device.status()["read"] == 1 && device.status()["waiting"] == 0
+    });
     run_as("root", &["user", "grant", "boiler", "sink"]);
     let mut other = site.fleet.command(&sink);
     other.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");

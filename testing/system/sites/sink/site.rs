@@ -143,10 +143,6 @@ impl Running {
         self.daemon.process_mut().wait_ended().code().unwrap()
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.daemon.process().pid()
-    }
-
     pub(super) fn terminate(&mut self) -> i32 {
         self.daemon.process().signal(rustix::process::Signal::TERM);
         self.wait()

@@ -1,6 +1,6 @@
 //! A spool and a sink that reach their cluster through one forwarded port.
 
-use quorate_harness::{Outside, succeeds};
+use quorate_harness::{Outside, Process, succeeds};
 
 use super::site::{PREFIX, Site};
 
@@ -15,15 +15,20 @@ fn a_reading_passes_a_spool_and_a_sink_behind_a_tunnel() {
     let input = site.fleet.dir().join("input");
     std::fs::write(&input, "21.5\n").unwrap();
 
-    let mut sink = site.sink(&url, &["--once"]);
-    let mut spool = site.fleet.command(&["spool", &format!("{PREFIX}boiler"), "--dir", "spool"]);
+    let mut sink = site.sink(&url, &[]);
+    let mut spool = site.fleet.command(&[
+        "spool",
+        &format!("{PREFIX}boiler"),
+        "--dir",
+        "spool",
+        "--wait",
+        "1m",
+    ]);
     spool.stdin(std::fs::File::open(input).unwrap());
     outside.run(|| {
-        succeeds(sink.env("QUORATE_SERVER", &tunnel));
+        let _sink = Process::spawn(sink.env("QUORATE_SERVER", &tunnel));
         succeeds(spool.env("QUORATE_SERVER", &tunnel));
-        succeeds(&mut sink);
     });
-    let values =
-        site.postgres.query("SELECT value_text FROM changes WHERE key_text LIKE '%boiler'");
+    let values = site.postgres.query("SELECT value_text FROM readings");
     assert_eq!(values, "21.5");
 }

@@ -14,9 +14,9 @@ const EXAMPLES: &str = "Examples:
   read-sensor | quorate spool plant/valve/flow --dir flow --on-offline 'valve close'
   quorate spool --dir /var/lib/boiler --status
 
-At the end of its input, the spool publishes the remaining lines and exits. The exit code is 3 if \
+At the end of its input, the spool exits once a sink has stored the remaining lines. The exit code is 3 if \
 the cluster refuses a request or a line was skipped, 5 if --wait times out or the disk fails, and 0 \
-after SIGTERM. Unpublished lines stay on disk, and are published after the next start.";
+after SIGTERM. Waiting lines stay on disk, and are published after the next start.";
 
 /// The smallest `--bytes-max`.
 const BYTES_MIN: u64 = 4 << 10;
@@ -29,14 +29,14 @@ pub struct Spool {
     /// The key under which each line is published as an event
     #[arg(required_unless_present = "status")]
     pub(crate) key: Option<String>,
-    /// The directory that buffers unpublished lines. Each spool needs its own directory
+    /// The directory that buffers the lines. Each spool needs its own directory
     #[arg(long, env = "QUORATE_DIR", value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// Show the status of the directory, and exit. This works while the spool is running
     #[arg(long)]
     pub(crate) status: bool,
     /// The key that records which lines were published. The spool needs permission to read and
-    /// write it [default: KEY.spool]
+    /// write it, and to read `receipts/` followed by that key [default: KEY.spool]
     #[arg(long, value_name = "KEY")]
     pub(crate) position_key: Option<String>,
     /// The maximum disk space for buffered lines
@@ -46,12 +46,11 @@ pub struct Spool {
     /// The action to take when the spool reaches --bytes-max
     #[arg(long, env = "QUORATE_WHEN_FULL", value_name = "POLICY", default_value = "wait")]
     pub(crate) when_full: WhenFull,
-    /// Keep the lines while the key has no pacing cursor, or all its sinks have stopped and are far
-    /// behind
-    #[arg(long, env = "QUORATE_REQUIRE_SINK", value_parser = FalseyValueParser::new())]
-    pub(crate) require_sink: bool,
-    /// Run this command with `sh -c` when the cluster has been unreachable, or has refused
-    /// requests, for --offline-after
+    /// Delete each line as soon as the cluster has published it, instead of waiting until a sink has
+    /// stored it. Use this for lines that only feed watchers
+    #[arg(long, env = "QUORATE_NO_SINK", value_parser = FalseyValueParser::new())]
+    pub(crate) no_sink: bool,
+    /// Run this command with `sh -c` when the cluster has been unreachable for --offline-after
     #[arg(long, env = "QUORATE_ON_OFFLINE", value_name = "COMMAND")]
     pub(crate) on_offline: Option<String>,
     /// Run this command with `sh -c` when the cluster first responds, and each time the spool comes

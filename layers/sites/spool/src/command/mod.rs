@@ -1,5 +1,5 @@
-//! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
-//! order. See `docs/guides/sites.md`.
+//! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it until a database has
+//! it. See `docs/guides/sites.md`.
 //!
 //! The submodules are:
 //! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They share the queue through `shared`.
@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate_delivery::POSITION_SUFFIX;
 use rustix::process::Signal;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -57,11 +58,17 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let Some(key) = args.key.as_deref().filter(|_| !args.status) else {
         return status::status(&args.dir, args.output.format()).map(|()| Code::Done);
     };
-    let position_key = args.position_key.clone().unwrap_or_else(|| format!("{key}.spool"));
+    let position_key =
+        args.position_key.clone().unwrap_or_else(|| format!("{key}{POSITION_SUFFIX}"));
     if key.is_empty() || position_key.is_empty() || position_key == key {
         return Err(Failure::usage(
             "KEY and --position-key must be different, and must not be empty",
         ));
+    }
+    if !args.no_sink && !position_key.ends_with(POSITION_SUFFIX) {
+        return Err(Failure::usage(format!(
+            "--position-key must end with {POSITION_SUFFIX}, so that sinks recognise it"
+        )));
     }
     let cluster = ClusterTarget::with_login(&args.connect)?;
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
@@ -73,7 +80,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
     let shared = Shared::new(args.dir.clone(), queue);
     let client = cluster.client_of(&cluster.addresses)?;
-    let publisher = Publisher::new(shared.clone(), identity, position_key, client, &args);
+    let publisher = Publisher::new(shared.clone(), identity, position_key.into(), client, &args);
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
     let run = SpoolRun {
         shared,
@@ -101,7 +108,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
 /// The state shared by the tasks of a running spool.
 struct SpoolRun {
     shared: Arc<Shared>,
-    /// Notified after each successful request to the cluster.
+    /// Notified whenever the cluster responds.
     served: Notify,
     has_input_ended: Cell<bool>,
     input_failure: Cell<Option<Failure>>,
@@ -139,13 +146,12 @@ impl SpoolRun {
         }
     }
 
-    /// Publishes lines. Returns once the input has ended, and either all lines are published or the cluster refuses
+    /// Publishes lines. Returns once the input has ended, and either all lines are confirmed or the cluster refuses
     /// them.
     async fn publish(&self, mut publisher: Publisher, idle: Duration) -> Result<(), Failure> {
         // Each outage gets one line in the log, and so does each new refusal.
         let mut reported: Option<PublishError> = None;
-        // A backlog is held many times while it drains, but gets only one line for each reason in a row.
-        let mut held_for = None;
+        let mut was_overdue = false;
         loop {
             let is_last = self.has_input_ended.get();
             if is_last && self.waiting().await? == 0 {
@@ -153,23 +159,25 @@ impl SpoolRun {
                 tokio::task::yield_now().await;
                 return Ok(());
             }
-            let Err(error) = publisher.step().await else {
+            let Err(error) = publisher.step(idle, &self.served).await else {
                 reported = None;
-                self.last_reason.set(None);
-                self.served.notify_one();
+                let overdue = publisher.overdue();
+                if let Some(why) = overdue.as_ref().filter(|_| !was_overdue) {
+                    print_message(&format!("keeping all lines: {why}"));
+                }
+                was_overdue = overdue.is_some();
+                self.last_reason.set(overdue);
                 if self.waiting().await? == 0 && !self.has_input_ended.get() {
-                    held_for = None;
                     let _ = timeout(idle, self.shared.news.notified()).await;
                 }
                 continue;
             };
+            if matches!(error, PublishError::NeedsOperator(_)) {
+                // A refusal is a response too.
+                self.served.notify_one();
+            }
             match (&error, &reported) {
                 (PublishError::Retryable(_), Some(PublishError::Retryable(_))) => {}
-                (PublishError::Held(why), _) => {
-                    if held_for.replace(why.clone()).as_ref() != Some(why) {
-                        print_message(&format!("waiting, and keeping all lines: {why}"));
-                    }
-                }
                 (PublishError::NeedsOperator(why), _) if is_last => {
                     return Err(Failure::refused(why));
                 }
@@ -180,10 +188,7 @@ impl SpoolRun {
                 }
                 (PublishError::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
             }
-            if let PublishError::Retryable(why)
-            | PublishError::Held(why)
-            | PublishError::NeedsOperator(why) = &error
-            {
+            if let PublishError::Retryable(why) | PublishError::NeedsOperator(why) = &error {
                 self.last_reason.set(Some(why.clone()));
             }
             reported = Some(error);
@@ -205,8 +210,7 @@ impl SpoolRun {
     fn conclude(&self, ended: Result<(), Failure>) -> Result<Code, Failure> {
         let queue = self.shared.lock();
         let dir = self.shared.dir.display();
-        let left =
-            format!("unpublished lines kept in {dir} for the next start: {}", queue.waiting());
+        let left = format!("lines kept in {dir} for the next start: {}", queue.waiting());
         if let Some(failure) = self.input_failure.take().or(ended.err()) {
             return Err(failure.hint(left));
         }

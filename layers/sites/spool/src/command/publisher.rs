@@ -1,46 +1,35 @@
-//! Publishes the waiting lines, exactly once and in order.
-//!
-//! The *position key* identifies the spool and its last published line. Each batch is one transaction, which publishes
-//! the lines and advances the key only if the key still has the expected value. After any failure, the spool reads the
-//! key again. A batch with an unknown outcome is therefore safe to retry, because only one of two batches from the same
-//! position can succeed.
-//!
-//! Every batch is *paced*: the cluster refuses it while a sink is far behind, or a restore is running. Before a restore
-//! begins, the new cluster is empty and would accept anything. So if the spool finds another cluster than before, and
-//! no position key in it, its batches also require a pacing cursor. With `--require-sink`, they always do.
+//! Runs the steps that a [`Sender`] asks for, against the cluster and the queue.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_admin::SpoolPosition;
+use parking_lot::Mutex;
 use quorate_admin::json::{BytesField, to_json};
-use quorate_client::router::command::{
-    Compare, Holdup, Operation, Pace, Publish, Put, Range, Relation, Target, Txn,
-};
-use quorate_client::router::{ChangeOptions, Refused, Router};
-use quorate_client::{Client, Error, Revision, Value, device_time};
-use quorate_protocol::ids::ClusterId;
+use quorate_client::router::command::{Item, Publish};
+use quorate_client::router::{ChangeOptions, Refused, Router, wait_for_key};
+use quorate_client::{Client, Error, Key, Value, device_time};
+use quorate_delivery::{Confirmation, Conflict, Found, Next, Sender, receipt_key};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::Moment;
 use serde::Serialize;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use super::args::Spool;
 use super::shared::Shared;
 use crate::files::{self, Identity, REFUSED};
-use crate::queue::Line;
+use crate::queue::{Line, Queue};
 use crate::segment::Mark;
 use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
-
-/// The maximum number of lines in one transaction.
-const BATCH_LINES_MAX: usize = 1_024;
 
 /// The reason why a step failed.
 #[derive(Debug)]
 pub(super) enum PublishError {
     /// The cluster did not respond. The step can be retried.
     Retryable(String),
-    /// The cluster wants the spool to keep its lines for now. The step can be retried.
-    Held(String),
     /// The cluster refused. A retry can succeed once an operator has fixed the cause.
     NeedsOperator(String),
     /// The spool cannot continue.
@@ -68,22 +57,19 @@ impl From<Failure> for PublishError {
 
 pub(super) struct Publisher {
     shared: Arc<Shared>,
+    sender: Arc<Mutex<Sender>>,
     identity: Identity,
-    position_key: String,
+    position_key: Key,
+    confirmation: Confirmation,
     client: Router,
-    /// The cluster in the file `cluster`.
-    home: Option<ClusterId>,
-    /// The pace in the spool's own cluster.
-    usual_pace: Pace,
-    pace: Pace,
     timeout: Duration,
-    /// The condition that the position key is unchanged since it was last seen. `None` means that the key must be read.
-    expected: Option<Target>,
-    /// The maximum number of lines in the next batch. The number is doubled when a batch succeeds. It is halved when a
-    /// batch fails, because the network might be slow or one line might be invalid.
-    batch_lines: usize,
+    started_at: Instant,
+    /// The last receipt that the sender has accepted.
+    receipt: Option<Value>,
     /// The number of the last line written to the file `refused`.
     refused: u64,
+    /// The number of the last refused line that was counted as skipped.
+    skipped: u64,
     /// The line at which we last warned that the position key is behind.
     warned_at: u64,
 }
@@ -101,166 +87,137 @@ impl Publisher {
     pub(super) fn new(
         shared: Arc<Shared>,
         identity: Identity,
-        position_key: String,
+        position_key: Key,
         client: Router,
         args: &Spool,
     ) -> Self {
-        let usual_pace = if args.require_sink { Pace::NeedsCursor } else { Pace::Paced };
+        let confirmation =
+            if args.no_sink { Confirmation::Position } else { Confirmation::Receipt };
+        let rng = SeededRng::new(getrandom::u64().unwrap_or_default());
+        let sender = Sender::new(position_key.clone(), identity.id.clone(), confirmation, rng);
         Self {
-            client,
-            home: files::read_cluster(&shared.dir),
-            usual_pace,
-            pace: usual_pace,
             shared,
+            sender: Arc::new(Mutex::new(sender)),
             identity,
             position_key,
+            confirmation,
+            client,
             timeout: args.timeout,
-            expected: None,
-            batch_lines: BATCH_LINES_MAX,
+            started_at: Instant::now(),
+            receipt: None,
             refused: 0,
+            skipped: 0,
             warned_at: 0,
         }
     }
 
-    /// Publishes one batch, or only reads the position key if no lines are waiting. Success shows that the cluster
-    /// accepts the spool's requests.
-    pub(super) async fn step(&mut self) -> Result<(), PublishError> {
+    /// Publishes one batch, or waits up to `idle` for its receipt, or only reads the position key if no lines are
+    /// waiting. Notifies `served` whenever the cluster responds.
+    pub(super) async fn step(
+        &mut self,
+        idle: Duration,
+        served: &Notify,
+    ) -> Result<(), PublishError> {
+        let mut has_read = false;
         loop {
-            let known = self.expected.take();
-            let is_fresh = known.is_none();
-            let expected = match known {
-                Some(expected) => expected,
-                None => self.read_position().await?,
-            };
-            let lines_max = self.batch_lines;
-            let lines = self.shared.with(move |queue| queue.peek(lines_max)).await?;
-            if !lines.is_empty() {
-                self.publish(expected, &lines).await?;
-            } else if is_fresh {
-                self.expected = Some(expected);
-            }
-            if self.expected.is_some() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Publishes `lines`. Sets `expected` if the position has moved past them.
-    async fn publish(&mut self, expected: Target, lines: &[Line]) -> Result<(), PublishError> {
-        let last = lines.last().expect("a batch has lines");
-        let mut sent = self.send(expected.clone(), lines, last.place.mark).await;
-        let mut refusal = None;
-        if let Err(error) = &sent {
-            self.batch_lines = lines.len().div_ceil(2);
-            if let Error::Refused(Refused::InvalidValue { why, .. }) = error {
-                if lines.len() > 1 {
-                    return Ok(());
+            match self.with(|sender, queue, now| Ok(sender.next(queue, now))).await? {
+                Next::Read => {
+                    self.read_position().await?;
+                    served.notify_one();
+                    has_read = true;
                 }
-                // The refused value might be the position value rather than the line. In that case the send below also
-                // fails, and the line stays in the queue.
-                self.keep_refused(last, why).await?;
-                refusal = Some(why.clone());
-                sent = self.send(expected, &[], last.place.mark).await;
+                Next::Idle if has_read => return Ok(()),
+                Next::Idle => self.sender.lock().forget_position(),
+                Next::Publish { lines_max } => {
+                    if self.publish(lines_max).await? {
+                        served.notify_one();
+                        return Ok(());
+                    }
+                }
+                Next::Wait { until } => {
+                    let left = Duration::from_micros(until.0.saturating_sub(self.now().0));
+                    return self.wait_for_receipt(left.min(idle)).await;
+                }
             }
         }
-        let sent = sent.map_err(|error| self.explain(error));
-        let Some(position) = sent? else { return Ok(()) };
-        let place = last.place;
-        self.shared.with(move |queue| queue.finish(place)).await?;
-        self.settle().await;
-        self.expected = Some(Target::Value(position));
-        let Some(why) = refusal else {
-            self.batch_lines = (self.batch_lines * 2).min(BATCH_LINES_MAX);
-            return Ok(());
-        };
-        let file = self.shared.dir.join(REFUSED);
-        let why = format!(
-            "the cluster refused line {}, which was saved in {}: {why}",
-            place.mark.number,
-            file.display()
-        );
-        let counted = self.shared.with(move |queue| {
-            queue.leave_out(&why);
-            Ok(())
-        });
-        Ok(counted.await?)
     }
 
-    /// Publishes `lines`, and moves the position to `to`. Returns the position key's new value, or `None` if the key
-    /// did not have the expected value.
-    async fn send(
+    /// Returns why the lines are still waiting, if their receipt is overdue.
+    pub(super) fn overdue(&self) -> Option<String> {
+        self.sender.lock().is_overdue().then(|| {
+            format!(
+                "no sink has confirmed them; start a sink whose --prefix covers {} and {}, or check \
+                 its log. A spool that only feeds watchers needs --no-sink",
+                self.identity.key, self.position_key
+            )
+        })
+    }
+
+    fn now(&self) -> Moment {
+        Moment(self.started_at.elapsed().as_micros() as u64)
+    }
+
+    async fn with<T: Send + 'static>(
         &self,
-        expected: Target,
-        lines: &[Line],
-        to: Mark,
-    ) -> Result<Option<Value>, Error> {
-        let key = self.position_key.as_str();
-        let position =
-            SpoolPosition { id: self.identity.id.clone(), number: to.number, sum: to.sum };
-        let position = Value::from(position.to_string());
-        let events = lines.iter().map(|line| {
-            Operation::Publish(Publish {
-                key: self.identity.key.as_str().into(),
-                value: line.bytes.clone().into(),
-                headers: device_time::encode(line.place.mark.time_us),
-            })
-        });
-        let range = Range::Key(key.into());
-        let txn = Txn {
-            compares: vec![Compare { range, relation: Relation::Equal, target: expected }],
-            then: events.chain([Operation::Put(Put::of(key.into(), position.clone()))]).collect(),
-            otherwise: Vec::new(),
-        };
-        let options = ChangeOptions::default().timeout(self.timeout);
-        Ok(self
-            .client
-            .paced(self.pace)
-            .txn_with(txn, options)
-            .await?
-            .result
-            .succeeded
-            .then_some(position))
+        work: impl FnOnce(&mut Sender, &mut Queue, Moment) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (sender, now) = (self.sender.clone(), self.now());
+        self.shared.with(move |queue| work(&mut sender.lock(), queue, now)).await
     }
 
-    fn explain(&self, error: Error) -> PublishError {
-        match error {
-            Error::Refused(Refused::Paced(Holdup::NoCursor))
-                if self.usual_pace == Pace::NeedsCursor =>
+    /// Returns whether the cluster has applied a batch.
+    async fn publish(&mut self, lines_max: usize) -> Result<bool, PublishError> {
+        let lines = self.shared.with(move |queue| queue.peek(lines_max)).await?;
+        let Some(last) = lines.last() else { return Ok(false) };
+        let mut sent = self.send(&lines, last.place.mark).await?;
+        if let Err(Error::Refused(Refused::InvalidValue { why, .. })) = &sent {
+            if lines.len() > 1 {
+                self.sender.lock().failed(lines.len());
+                return Ok(false);
+            }
+            // The refused value might be the position rather than the line. In that case the send below also fails, and
+            // the line stays in the queue.
+            self.keep_refused(last, why).await?;
+            let why = format!(
+                "the cluster refused line {}, which was saved in {}: {why}",
+                last.place.mark.number,
+                self.shared.dir.join(REFUSED).display()
+            );
+            sent = self.send(&[], last.place.mark).await?;
+            if sent == Ok(true)
+                && std::mem::replace(&mut self.skipped, self.refused) != self.refused
             {
-                PublishError::Held(
-                    "no sink would receive these lines, and --require-sink is set; start a sink, and \
-                     check the columns READER and PACES in `quorate cursor list`"
-                        .to_owned(),
-                )
+                let count = move |queue: &mut Queue| {
+                    queue.leave_out(&why);
+                    Ok(())
+                };
+                self.shared.with(count).await?;
             }
-            Error::Refused(Refused::Paced(Holdup::NoCursor)) => PublishError::Held(format!(
-                "this is a new cluster, which may not have been restored yet; the spool continues \
-                 after `quorate restore`, once a sink paces its key, or after `quorate write {} ''`",
-                self.position_key
-            )),
-            // Omit the cursor's name, so that several sinks that take turns cause only one message.
-            Error::Refused(Refused::Paced(Holdup::Reader(_))) => {
-                PublishError::Held("a sink is catching up or has stopped; see `quorate cursor list`".to_owned())
-            }
-            Error::Refused(Refused::Paced(why)) => PublishError::Held(why.to_string()),
-            error => error.into(),
         }
+        match &sent {
+            Ok(true) => {}
+            Ok(false) => self.sender.lock().forget_position(),
+            Err(_) => self.sender.lock().failed(lines.len()),
+        }
+        Ok(sent?)
     }
 
-    /// Records that the spool now belongs to the cluster that it has reached.
-    async fn settle(&mut self) {
-        self.pace = self.usual_pace;
-        let reached = self.reached();
-        if self.home != Some(reached) {
-            let dir = self.shared.dir.clone();
-            // After a failure, try again next time. A full disk must not stop the publishing that frees it.
-            let written = self.shared.with(move |_| files::write_cluster(&dir, reached)).await;
-            self.home = written.map_or(self.home, |()| Some(reached));
+    /// Publishes `lines`, and moves the position to `to`. The inner result is `false` if the position key has changed.
+    async fn send(&self, lines: &[Line], to: Mark) -> Result<Result<bool, Error>, Failure> {
+        let events = lines.iter().map(|line| Publish {
+            key: self.identity.key.as_str().into(),
+            value: line.bytes.clone().into(),
+            headers: device_time::encode(line.place.mark.time_us),
+        });
+        let (txn, position) = self.sender.lock().batch(events.collect(), (to.number, to.sum));
+        let sent_at = self.now();
+        let options = ChangeOptions::default().timeout(self.timeout);
+        let sent = self.client.txn_with(txn, options).await.map(|it| it.result.succeeded);
+        if sent == Ok(true) {
+            self.with(move |sender, queue, now| sender.published(queue, &position, (sent_at, now)))
+                .await?;
         }
-    }
-
-    fn reached(&self) -> ClusterId {
-        self.client.connection().links().cluster()
+        Ok(sent)
     }
 
     async fn keep_refused(&mut self, line: &Line, why: &str) -> Result<(), Failure> {
@@ -275,34 +232,68 @@ impl Publisher {
         self.shared.with(move |_| files::keep_refused(&dir, &json.to_string())).await
     }
 
-    /// Reads the position key, and marks the lines that it covers as published. Returns the condition that the key is
-    /// unchanged.
-    async fn read_position(&mut self) -> Result<Target, PublishError> {
-        let found = self.read_key().await?;
-        if found.is_none() && self.home.is_some_and(|home| home != self.reached()) {
-            self.pace = Pace::NeedsCursor;
-            return Ok(Target::Created(Revision(0)));
-        }
-        self.settle().await;
-        // An operator writes an empty position to let the spool continue in a new cluster.
-        let Some(value) = found.clone().filter(|value| !value.is_empty()) else {
-            self.follow(0, Mark::default().sum).await?;
-            return Ok(found.map_or(Target::Created(Revision(0)), Target::Value));
+    async fn wait_for_receipt(&mut self, wait: Duration) -> Result<(), PublishError> {
+        let key = receipt_key(&self.position_key);
+        let is_new = |item: Option<&Item>| {
+            item.map(|it| it.value.clone()).filter(|it| Some(it) != self.receipt.as_ref())
         };
-        match SpoolPosition::parse(&value) {
-            Some(position) if position.id == self.identity.id => {
-                self.follow(position.number, position.sum).await?;
-                Ok(Target::Value(value))
+        let waited = timeout(wait, wait_for_key(&self.client, &key, is_new)).await;
+        let Ok(Ok(value)) = waited else {
+            // A watch hides an outage, but the read of the position key reports it.
+            self.sender.lock().forget_position();
+            return match waited {
+                Ok(Err(error @ Error::Refused(_))) => Err(error.into()),
+                _ => Ok(()),
+            };
+        };
+        let receipt = value.clone();
+        match self.with(move |sender, queue, now| sender.read_receipt(queue, &value, now)).await? {
+            Some(conflict) => {
+                self.sender.lock().forget_position();
+                return Err(self.conflict(conflict));
             }
-            Some(_) => Err(self.conflict("another spool")),
-            None => Err(self.conflict("another program")),
+            None => self.receipt = Some(receipt),
         }
+        Ok(())
+    }
+
+    async fn read_position(&mut self) -> Result<(), PublishError> {
+        let value = self.read_key().await?;
+        let (found, done) = self
+            .with(move |sender, queue, now| {
+                Ok((sender.read_position(queue, value.as_ref(), now)?, queue.done().number))
+            })
+            .await?;
+        match found {
+            Found::Conflict(conflict) => return Err(self.conflict(conflict)),
+            Found::NeedsId => {
+                let (dir, key) = (self.shared.dir.clone(), self.identity.key.clone());
+                // Keep the old id after a failure. A full disk must not stop the publishing that frees it.
+                if let Ok(id) = self.shared.with(move |_| files::write_new_id(&dir, &key)).await {
+                    self.identity.id = id;
+                }
+                self.sender.lock().take_id(self.identity.id.clone());
+            }
+            Found::Ours(last) if last < done && self.confirmation == Confirmation::Position => {
+                if std::mem::replace(&mut self.warned_at, done) != done {
+                    print_message(&format!(
+                        "warning: the position key {} has no record of lines {} to {done}. They \
+                         were dropped, or were published before that key was deleted or the \
+                         cluster was replaced. The spool continues with the next line",
+                        self.position_key,
+                        last + 1
+                    ));
+                }
+            }
+            Found::Ours(_) => {}
+        }
+        Ok(())
     }
 
     async fn read_key(&mut self) -> Result<Option<Value>, PublishError> {
-        let key = self.position_key.as_str();
+        let key = &self.position_key;
         let read = async |router: &Router| {
-            Client::from(router.clone()).with_timeout(self.timeout).read(key).await
+            Client::from(router.clone()).with_timeout(self.timeout).read(key.clone()).await
         };
         match read(&self.client).await {
             // Try a new client, because the cluster may have been restored from a backup. A restored cluster has a new
@@ -318,38 +309,12 @@ impl Publisher {
         }
     }
 
-    /// Reconciles the queue with a position that has this spool's id.
-    async fn follow(&mut self, number: u64, sum: u32) -> Result<(), PublishError> {
-        let done = self.shared.with(move |queue| {
-            let is_ours = if number > queue.last().number {
-                false
-            } else if number > queue.done().number {
-                let place = queue.find(number)?;
-                // If line `number` is damaged, its checksum is unknown, so assume that the position matches.
-                let is_ours = place.mark.number != number || place.mark.sum == sum;
-                if is_ours {
-                    queue.finish(place)?;
-                }
-                is_ours
-            } else {
-                number < queue.done().number || sum == queue.done().sum
-            };
-            Ok(is_ours.then(|| queue.done().number))
-        });
-        let done = done.await?.ok_or_else(|| self.conflict("a copy of this spool's directory"))?;
-        if number < done && std::mem::replace(&mut self.warned_at, done) != done {
-            print_message(&format!(
-                "warning: the position key {} has no record of lines {} to {done}. They were \
-                 dropped, or were published before that key was deleted or the cluster was \
-                 replaced. The spool continues with the next line",
-                self.position_key,
-                number + 1
-            ));
-        }
-        Ok(())
-    }
-
-    fn conflict(&self, writer: &str) -> PublishError {
+    fn conflict(&self, conflict: Conflict) -> PublishError {
+        let writer = match conflict {
+            Conflict::Spool => "another spool",
+            Conflict::Program => "another program",
+            Conflict::Copy => "a copy of this spool's directory",
+        };
         let key = &self.position_key;
         PublishError::NeedsOperator(format!(
             "{writer} has written {key}; if that writer has stopped permanently, run `quorate \

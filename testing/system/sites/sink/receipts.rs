@@ -1,0 +1,128 @@
+//! Spools keep their lines until a database has them.
+
+use std::time::{Duration, Instant};
+
+use quorate_harness::{Fleet, stderr, wait_until};
+
+use super::adopting::named_cluster;
+use super::site::{Site, put};
+use crate::sites::device::Device;
+
+const READINGS: &str = "SELECT count(*) FROM readings";
+
+fn spool(fleet: &Fleet, name: &str, more: &[&str]) -> Device {
+    let args = ["spool", &format!("sensors/{name}"), "--dir", name, "--timeout", "2s"];
+    Device::spawn(fleet, name, fleet.command(&[&args, more].concat()))
+}
+
+/// Lines of 1,000 bytes each.
+fn lines(count: usize) -> String {
+    format!("{}\n", "7".repeat(1_000)).repeat(count)
+}
+
+fn replace_cluster(fleet: &mut Fleet) {
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+}
+
+#[test]
+fn lines_that_left_the_history_while_no_sink_ran_are_published_again() {
+    let site = Site::start();
+    let hooks = ["--offline-after", "2s", "--on-offline", "touch offline"];
+    let mut device = spool(&site.fleet, "a", &hooks);
+    device.write(lines(500));
+    device.wait_for_log("no sink has confirmed them");
+    site.drop_history(site.apply([put("other", "1")]));
+    device.wait_for(500, 500);
+    let _sink = site.spawn(&site.postgres.url(), &[]);
+    assert_eq!(device.finish(), 0);
+    assert_eq!(site.postgres.query(READINGS), "500");
+    assert!(!site.fleet.dir().join("offline").exists(), "the cluster always responded");
+}
+
+#[test]
+fn a_backlog_of_six_histories_arrives_although_one_database_is_read_only() {
+    let site = Site::start();
+    site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
+    let broken = site.schema("broken");
+    site.catch_up(&broken, &[]);
+    let _broken = site.spawn(&format!("{broken}%20-cdefault_transaction_read_only%3Don"), &[]);
+    let _sink = site.spawn(&site.postgres.url(), &[]);
+    let mut devices = ["a", "b", "c"].map(|name| spool(&site.fleet, name, &[]));
+    devices.iter_mut().for_each(|device| device.write(lines(2_000)));
+    devices.iter_mut().for_each(|device| assert_eq!(device.finish(), 0));
+    assert_eq!(site.postgres.query(READINGS), "6000");
+}
+
+#[test]
+fn no_reading_is_lost_when_another_cluster_replaces_the_old_one() {
+    let mut site = Site::start();
+    let url = site.postgres.url();
+    let mut sink = site.spawn(&url, &[]);
+    let mut device = spool(&site.fleet, "a", &["--offline-after", "1s"]);
+    device.write(lines(100));
+    device.wait_for(100, 0);
+    replace_cluster(&mut site.fleet);
+    device.write(lines(1_000));
+    assert_eq!(sink.wait(), 2);
+    device.wait_for(1_100, 1_000);
+    let _sink = site.spawn(&url, &["--adopt-cluster", &named_cluster(&sink.log())]);
+    assert_eq!(device.finish(), 0);
+    assert_eq!(site.postgres.query(READINGS), "1100");
+}
+
+#[test]
+fn a_sink_confirms_only_lines_that_it_has_stored() {
+    let site = Site::start();
+    let args = ["spool", "elsewhere", "--dir", "a", "--position-key", "sensors/a.spool"];
+    let mut device = Device::spawn(&site.fleet, "a", site.fleet.command(&args));
+    let _sink = site.spawn(&site.postgres.url(), &[]);
+    device.write("1\n");
+    device.wait_for_log("no sink has confirmed them");
+    site.wait_for("SELECT count(*) FROM current", "1");
+    device.wait_for(1, 1);
+    assert_eq!(site.fleet.run_ok(&["list", "receipts/"]), "");
+}
+
+#[test]
+fn a_sink_of_all_keys_stores_no_receipt_and_deletes_it_with_its_position() {
+    let site = Site::start();
+    let sink = site.fleet.command(&["sink", "postgres", &site.postgres.url(), "--prefix="]);
+    let _sink = super::site::Running::start(sink, site.fleet.dir());
+    let mut device = spool(&site.fleet, "a", &[]);
+    device.write("1\n");
+    assert_eq!(device.finish(), 0);
+    site.fleet.run_ok(&["delete", "sensors/a.spool"]);
+    wait_until("the receipt is gone", || site.fleet.run_ok(&["list"]).is_empty());
+    site.apply([put("end", "1")]);
+    let keys = "SELECT string_agg(DISTINCT key_text, ' ') FROM changes";
+    site.wait_for(keys, "sensors/a sensors/a.spool sensors/end");
+}
+
+#[test]
+fn a_cursor_with_unread_changes_is_removed_only_by_force() {
+    let site = Site::start();
+    for name in ["read", "unread"] {
+        site.fleet.run_ok(&["watch", name, "--cursor", name, "--limit", "0"]);
+    }
+    site.fleet.run_ok(&["publish", "unread", "1"]);
+    site.fleet.run_ok(&["cursor", "remove", "read"]);
+    let refused = stderr(&site.fleet.run(&["cursor", "remove", "unread"]));
+    assert!(refused.contains("has not read"), "{refused}");
+    site.fleet.run_ok(&["cursor", "remove", "unread", "--force"]);
+}
+
+#[test]
+fn a_sink_stops_quickly_during_an_outage() {
+    let mut site = Site::start();
+    let mut sink = site.spawn(&site.postgres.url(), &[]);
+    sink.wait_for_log("caught up");
+    site.fleet.run_ok(&["write", "sensors/a", "1"]);
+    site.wait_for("SELECT count(*) FROM changes", "1");
+    site.fleet.kill(0);
+    let start = Instant::now();
+    assert_eq!(sink.terminate(), 0);
+    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+}
