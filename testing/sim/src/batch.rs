@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::{ledger, mqtt, shards, world};
+use crate::{ledger, mqtt, shards, sites, world};
 
 /// The system to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub enum Subject {
     Shards,
     /// A ledger with its Byzantine machines and its clients.
     Ledger,
+    /// Spools and sinks, over one store.
+    Sites,
 }
 
 impl Subject {
@@ -31,6 +33,7 @@ impl Subject {
             Self::Mqtt => " --mqtt",
             Self::Shards => " --shards",
             Self::Ledger => " --ledger",
+            Self::Sites => " --sites",
         };
         format!("cargo run --release -p quorate-sim --{flag} --seed {seed} --trace -")
     }
@@ -66,6 +69,7 @@ pub fn run_one(
         Subject::Mqtt => mqtt::run(seed, is_traced),
         Subject::Shards => shards::run(seed, is_traced),
         Subject::Ledger => ledger::run(seed, is_traced),
+        Subject::Sites => sites::run(seed, is_traced),
     }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),

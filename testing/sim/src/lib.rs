@@ -15,7 +15,7 @@
 //! ```
 //!
 //! * `quotas`: checks quotas, for single clusters and for shards.
-//! * `scheduler`, `network`: the clock with its event queue, and message delay and loss. All four simulations use them.
+//! * `scheduler`, `network`: the clock with its event queue, and message delay and loss. All simulations but `sites` use them.
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event loop; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `observer`, `client`: the processes, with shells as thin as the real ones.
@@ -25,6 +25,7 @@
 //! * `mqtt`: a separate simulation of MQTT brokers and devices over one store.
 //! * `shards`: a simulation of shards and their clients, which embeds one cluster of `world` for each shard.
 //! * `ledger`: a separate simulation of a ledger with Byzantine machines.
+//! * `sites`: a separate simulation of spools and sinks over one store.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! The simulator does not model threads, sockets or real files, which the tests with real processes cover. Malicious
@@ -49,6 +50,7 @@ mod observer;
 mod plan;
 mod server;
 mod shards;
+mod sites;
 mod trace;
 mod unusual;
 mod users;

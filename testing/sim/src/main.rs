@@ -22,6 +22,9 @@ struct Args {
     /// Simulate a ledger with Byzantine machines instead of a cluster.
     #[arg(long, conflicts_with_all = ["mqtt", "shards"])]
     ledger: bool,
+    /// Simulate spools and sinks instead of a cluster.
+    #[arg(long, conflicts_with_all = ["mqtt", "shards", "ledger"])]
+    sites: bool,
     /// With --shards: run this number of shards once, and count the messages and bytes of common operations.
     #[arg(long, value_name = "SHARDS", num_args = 1.., requires = "shards", value_parser = clap::value_parser!(u32).range(3..=256))]
     costs: Vec<u32>,
@@ -62,6 +65,7 @@ impl Args {
             Self { mqtt: true, .. } => Subject::Mqtt,
             Self { shards: true, .. } => Subject::Shards,
             Self { ledger: true, .. } => Subject::Ledger,
+            Self { sites: true, .. } => Subject::Sites,
             _ => Subject::Cluster,
         }
     }

@@ -172,3 +172,15 @@ fn a_few_seeds_of_a_ledger_run_without_a_violation() {
         assert!(figures.events.contains_key(event), "{event}: {figures}");
     }
 }
+
+#[test]
+fn no_spool_deletes_a_line_before_a_database_has_it() {
+    let batch = run_seeds(Subject::Sites, 1..201, 2, false);
+    if let Some(failed) = batch.failed.first() {
+        panic!("{:?}; replay: {}", failed.violation, Subject::Sites.replay(failed.seed));
+    }
+    let figures = &batch.figures;
+    for event in ["gap", "line published again", "conflict resolved"] {
+        assert!(figures.events.get(event) > Some(&50), "{figures}");
+    }
+}
