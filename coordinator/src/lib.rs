@@ -429,7 +429,7 @@ impl Core {
             if self.may_order(step) {
                 let tail = EntryId { epoch: self.view.epoch, ..self.streams.tail };
                 invariant!(self.streams.tail == tail, "INV-1: an epoch continues from its barrier");
-                let limits = (&self.settings, &self.patterns);
+                let limits = &self.patterns;
                 let batch = self.orderer.order(step, tail, limits, &mut self.shares);
                 if batch.last > tail {
                     self.ordered_at = step.now;

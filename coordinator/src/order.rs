@@ -3,21 +3,20 @@
 //!
 //! Nothing is evaluated here. Every node checks conditions and detects retries when it applies an entry.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::command::{
-    COMMAND_BYTES_MAX, Command, CursorName, Footprint, Pace, Range, ShardCommand, Txn,
+    COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
 };
 use quorate_protocol::entry::{Entry, FRAME_BODY_BYTES_MAX};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
-use quorate_protocol::settings::{Patterns, Settings};
+use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::{Moment, Timestamp};
-use quorate_store::{HistoryRoom, Shares, Store, history_bytes_of};
+use quorate_store::{Shares, Store};
 
 use super::StepContext;
 use super::effect::Effect;
@@ -42,8 +41,6 @@ struct Ordered {
     claim: Option<(Claim, Option<CallId>)>,
     /// The leases that the entry grants, revokes or moves.
     leases: Vec<LeaseId>,
-    /// The size that the entry adds to the history, if it is paced.
-    paced_bytes: u64,
 }
 
 /// The requests that are waiting to be ordered, and the ordered requests that are waiting for their result.
@@ -54,8 +51,6 @@ pub(super) struct Orderer {
     pub(super) own: VecDeque<Command>,
     /// The entries that are not yet applied locally, in log order. A prefix of them is committed.
     ordered: VecDeque<Ordered>,
-    /// The sum of `paced_bytes` in `ordered`. Without it, many writers could overrun the history at once.
-    paced_bytes: u64,
 }
 
 impl Orderer {
@@ -120,7 +115,7 @@ impl Orderer {
         &mut self,
         step: &mut StepContext<'_>,
         tail: EntryId,
-        (settings, patterns): (&Settings, &Patterns),
+        patterns: &Patterns,
         shares: &mut Shares,
     ) -> Batch {
         let now = step.now;
@@ -135,11 +130,8 @@ impl Orderer {
             id.index = id.index.next();
             self.add(&mut batch, &Entry { time, ..Entry::of(id, command) }, None);
         }
-        let paced_bytes = Cell::new(self.paced_bytes);
         let mut admit = |waiting: &QueuedChange| {
-            let checked = check(waiting, now, replica, patterns).and_then(|cost| {
-                check_pace(&waiting.change, replica, settings, paced_bytes.get()).map(|()| cost)
-            });
+            let checked = check(waiting, now, replica, patterns);
             checked.map_err(|refused| step.effects.push(refuse(waiting.call, refused))).ok()
         };
         while count(id) < BATCH_ENTRIES_MAX
@@ -155,13 +147,8 @@ impl Orderer {
                     continue;
                 }
             };
-            let QueuedChange {
-                call,
-                author,
-                change: Change { token, command, pace, .. },
-                bytes,
-                ..
-            } = waiting;
+            let QueuedChange { call, author, change: Change { token, command, .. }, bytes, .. } =
+                waiting;
             if batch.capacity() == 0 {
                 // Reserve the space at once, because growing the buffer would copy it.
                 let all =
@@ -170,12 +157,6 @@ impl Orderer {
             }
             let entry = Entry { id, time, author, token: Some(token), command };
             self.add(&mut batch, &entry, Some((claim, Some(call))));
-            if let Some(txn) = entry.command.txn().filter(|_| pace != Pace::Unpaced) {
-                let ordered = self.ordered.back_mut().expect("an entry was just added");
-                ordered.paced_bytes = history_bytes_of(txn);
-                self.paced_bytes += ordered.paced_bytes;
-                paced_bytes.set(self.paced_bytes);
-            }
         }
         Batch { bytes: batch.freeze(), last: id }
     }
@@ -193,7 +174,7 @@ impl Orderer {
         let is_next =
             self.ordered.back().is_none_or(|last| entry.id.index.follows(last.entry_id.index));
         assert!(is_next, "the entries that wait for their results have no gap");
-        self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases, paced_bytes: 0 });
+        self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases });
         entry.encode(batch);
     }
 
@@ -210,7 +191,6 @@ impl Orderer {
         let mut leases = Vec::new();
         while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
             leases.extend(ordered.leases);
-            self.paced_bytes -= ordered.paced_bytes;
             let Some((claim, call)) = ordered.claim else { continue };
             while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
             // The result is missing if the local state came from a snapshot transfer, which carries no results.
@@ -228,7 +208,6 @@ impl Orderer {
         let calls = self.ordered.drain(..).filter_map(|ordered| ordered.claim?.1);
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
         effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
-        self.paced_bytes = 0;
         self.waiting.forget_claims();
         // Drop the queued lease expiries. They are obsolete, because all leases are reset to their full TTL.
         self.waiting.forget_expiries();
@@ -314,19 +293,6 @@ fn check(
         }
         _ => Ok(store.estimate(command)),
     }
-}
-
-/// Refuses a paced transaction while a pacing cursor holds it back.
-fn check_pace(
-    change: &Change,
-    replica: &OwnReplica<'_>,
-    settings: &Settings,
-    ordered_bytes: u64,
-) -> Result<(), Refused> {
-    let Some((store, txn)) = replica.store.zip(change.command.txn()) else { return Ok(()) };
-    let bytes_max = settings.history_bytes_max(replica.state_bytes_max, store.live_bytes() as u64);
-    let room = HistoryRoom { bytes_max, ordered_bytes, now: replica.time };
-    store.check_pace(txn, change.pace, room).map_err(Refused::Paced)
 }
 
 /// Prevents a user from filling the state with leases, which belong to no prefix and therefore to no quota.

@@ -32,8 +32,6 @@
 //!                                 `prepare=` makes it a part of a cross-shard transaction
 //! barrier CALL                    a client sends a barrier
 //! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
-//! pace CALL NAME, restore-cursor CALL NAME, begin-restore CALL    make pacing cursors, which hold back a `publish` with
-//!                                 `paced=` or `needs-cursor=`
 //! clear CALL PREFIX               deletes a range
 //! scan CALL PREFIX [times=]       a change with `times` conditions on a range
 //! compare CALL KEY [times=]       a change with `times` conditions on one key
@@ -337,7 +335,7 @@ impl Runner {
         let (call, deadline) = self.request(args)?;
         let command = requests::command(command, args)?;
         let author = Author::of(&self.caller, None);
-        let change = kv::Change { token, command, shard: None, pace: requests::pace(args) };
+        let change = kv::Change { token, command, shard: None };
         Ok(self.step(Event::Change { call, author, change, deadline }))
     }
 
@@ -490,8 +488,7 @@ impl Runner {
             }
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
-            | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "pace"
-            | "restore-cursor" | "begin-restore" | "barrier" | "add" => {
+            | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "barrier" | "add" => {
                 output = self.change(name, args)?;
             }
             "read" | "keep" | "confirm" => {

@@ -45,7 +45,7 @@ groups:
           summary: "The cluster tolerates fewer failures than it should: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateFallsBehind
-        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|cursor_restored|restore_unfinished|mqtt_log_filling|observer_behind|observer_silent"})
+        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|mqtt_log_filling|observer_behind|observer_silent"})
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -103,4 +103,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No MQTT gateway is acting as the router, so persistent sessions get no messages and no will is published."
-          action: "Start a machine with --mqtt, and check its log. If MQTT is no longer used, run `quorate cursor remove quorate.mqtt`."
+          action: "Start a machine with --mqtt, and check its log."

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! {"quorate_backup":2,"revision":R}
-//! {"cursor":"c","paces":true,...}          in a backup of all keys: one line for each cursor
+//! {"cursor":"c",...}                       in a backup of all keys: one line for each cursor
 //! {"key":"k","value":"v",...}              one line for each key, in key order
 //! {"system":"user/ann","value_base64":"..."}   in an administrator's backup of all keys: users and roles,
 //! {"settings":{...},"revoked":[...]}       the settings, and the revoked certificates of machines and of root
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
-use quorate_protocol::command::{Get, Item, Range};
+use quorate_protocol::command::{Cursor, Get, Item, Range};
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{LEASES_MAX, Refused};
 use quorate_protocol::time::Millis;
@@ -42,7 +42,7 @@ use quorate_client::router::{Cut, Leases, Listing, ReadOptions, Router};
 use crate::Operator;
 use crate::json::to_json;
 
-pub use cursors::SavedCursor;
+pub use cursors::select_cursors;
 pub use reader::{BackupReader, BadBackup};
 pub use writer::BackupWriter;
 
@@ -167,7 +167,7 @@ pub struct BackupSetup {
     pub settings: Vec<(String, String)>,
     /// The revoked certificates of machines and of root.
     pub revoked: Vec<Serial>,
-    pub cursors: Vec<SavedCursor>,
+    pub cursors: Vec<Cursor>,
 }
 
 impl Backup {
@@ -282,7 +282,7 @@ impl Backup {
         if is_first && !self.is_plain {
             let ttls = self.read_leases().await?;
             let cursors = match self.has_all_keys {
-                true => SavedCursor::read(&self.shards()?).await?,
+                true => cursors::read(&self.shards()?).await?,
                 false => Vec::new(),
             };
             self.writer.begin(&self.as_of(), ttls, &cursors);

@@ -9,7 +9,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
 use serde_json::Value as Json;
 
-use super::{AsOf, BackupSetup, SavedCursor, Ttls};
+use super::{AsOf, BackupSetup, Ttls, cursors};
 use crate::json::{put_from_json, take_bytes, take_range};
 
 /// Reads a backup.
@@ -100,7 +100,7 @@ impl<R: BufRead> BackupReader<R> {
             }
             self.checksum = crc32c::crc32c_append(self.checksum, &text);
             if !fields["cursor"].is_null() {
-                let cursor = SavedCursor::of_line(&fields);
+                let cursor = cursors::of_line(&fields);
                 self.setup.cursors.push(cursor.ok_or_else(|| damaged("has an invalid cursor"))?);
                 continue;
             }

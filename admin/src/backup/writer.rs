@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::SystemKey;
-use quorate_protocol::command::{Item, Range};
+use quorate_protocol::command::{Cursor, Item, Range};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::settings::Settings;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::{AsOf, SavedCursor, Ttls};
+use super::{AsOf, Ttls};
 use crate::json::{RangeFields, item_json, to_json};
 
 /// The format that this release writes.
@@ -61,12 +61,12 @@ struct LastLine {
 
 impl BackupWriter {
     /// Writes the first line and the cursors.
-    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, cursors: &[SavedCursor]) {
+    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, cursors: &[Cursor]) {
         self.ttls = ttls;
         let missing = self.missing.iter().map(RangeFields::of).collect();
         self.line(&to_json(FirstLine { quorate_backup: FORMAT, as_of: as_of.json(), missing }));
         for cursor in cursors {
-            self.line(&cursor.to_line());
+            self.line(&super::cursors::to_line(cursor));
         }
     }
 

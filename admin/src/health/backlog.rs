@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_protocol::command::{CursorInfo, CursorName, Pacing};
+use quorate_protocol::command::CursorInfo;
 use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::rpc::kv::DeviceCounts;
 
@@ -15,15 +15,12 @@ impl Health {
     /// Returns whether any cursor needs attention. If none does, the caller can skip the RPC that fetches the cursor
     /// names.
     pub(super) fn has_late_cursors(&self) -> bool {
-        self.newest_state().is_some_and(|it| {
-            it.cursors.far_behind > 0 || it.cursors.lost > 0 || it.cursors.restored > 0
-        })
+        self.newest_state().is_some_and(|it| it.cursors.far_behind > 0 || it.cursors.lost > 0)
     }
 
     /// Reports the cursors that are about to miss changes, and those that already have.
     pub(super) fn backlog_findings(&self) -> impl Iterator<Item = Finding> {
-        let of_restore = [self.unfinished_restore(), self.restored_cursors()];
-        of_restore.into_iter().chain([self.lost_cursors(), self.far_cursors()]).flatten()
+        [self.lost_cursors(), self.far_cursors()].into_iter().flatten()
     }
 
     /// Returns the MQTT broker's counts, with the connections summed over all responding gateways. Returns `None` if
@@ -43,25 +40,6 @@ impl Health {
             Some(format!("{host}:{}", node.status.as_ref().ok()?.mqtt_port?))
         });
         addresses.collect()
-    }
-
-    fn unfinished_restore(&self) -> Option<Finding> {
-        let kind = kinds::RESTORE_UNFINISHED;
-        let cursor = CursorName::of_restore();
-        let remedy =
-            format!("{}; to abandon it, run `quorate cursor remove {cursor}`", kind.remedy);
-        let finding = kind.found("a restore has not finished, so spools keep their lines");
-        self.newest_state()?.cursors.is_restoring.then(|| finding.remedy(remedy))
-    }
-
-    fn restored_cursors(&self) -> Option<Finding> {
-        let count = Some(self.newest_state()?.cursors.restored).filter(|count| *count > 0)?;
-        let who = self.name_cursors(count, |it| it.pacing == Some(Pacing::UntilMoved));
-        let verb = if count == 1 { "has" } else { "have" };
-        Some(kinds::CURSOR_RESTORED.found(format!(
-            "{who} {verb} not moved since the restore; spools stop publishing when half of the \
-             history limit is used"
-        )))
     }
 
     fn far_cursors(&self) -> Option<Finding> {

@@ -2,7 +2,7 @@
 //!
 //! * `source`: reads the keys of a file.
 //! * `leases`: grants the leases of the keys.
-//! * `cursors`: restores cursors, and holds back spools.
+//! * `cursors`: restores cursors.
 //! * `setup`: restores settings, revoked certificates, users and roles.
 
 mod source;
@@ -23,6 +23,7 @@ use quorate_client::router::command::{
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router, ShardId};
 use quorate_client::shards::core::common_keys;
 use quorate_client::{Error, Key, LeaseId, Revision, Value};
+use quorate_protocol::command::Cursor;
 use quorate_protocol::jump;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::settings::Patterns;
@@ -30,8 +31,8 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
-use crate::backup::{BackupSetup, SavedCursor, Ttls, left_out, list_missing};
-use crate::{AdminError, ErrorKind, Operator, Progress, SpoolPosition, shards};
+use crate::backup::{BackupSetup, Ttls, left_out, list_missing};
+use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 use setup::Setup;
 
 pub use leases::{LeasePlacement, grant_leases};
@@ -140,14 +141,6 @@ pub enum Existing {
     Keep,
 }
 
-/// The result of validating a file.
-struct Contents {
-    /// The number of keys in the file.
-    keys: u64,
-    /// The position keys of the spools in the restored range.
-    spools: Vec<Key>,
-}
-
 /// Counts what the restore did with the keys in the range.
 #[derive(Debug, Default)]
 struct Counts {
@@ -162,7 +155,7 @@ impl Restore<'_> {
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = RestoreSource::new(opened, file)?;
-        let Contents { keys: all, spools } = self.validate(&mut checked, file).await?;
+        let all = self.validate(&mut checked, file).await?;
         self.check_empty(&self.range).await?;
         let is_new_cluster =
             self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
@@ -185,7 +178,7 @@ impl Restore<'_> {
         self.check_fixed(&settings, "nothing was written").await?;
         let old = old.filter(|_| !self.is_dry_run);
         if let Some(old) = old {
-            self.begin_backup(old, (&found.cursors, &spools), is_new_cluster).await?;
+            self.begin_backup(old, &found.cursors, is_new_cluster).await?;
         }
         let setup = (wants_setup && !self.is_dry_run)
             .then(|| Setup::new(self.client, found, self.timeout, self.progress));
@@ -222,9 +215,6 @@ impl Restore<'_> {
         }
         // Check again now, because the restored users may lock us out. But restore them in any case.
         let still_fits = self.check_fixed(&settings, "the restored keys are unusable").await;
-        if old.is_some() && setup.is_none() {
-            cursors::finish(&self.restored_shards()?, self.timeout).await?;
-        }
         match setup {
             Some(setup) => setup.finish().await.map_err(|error| {
                 error.hint(format!(
@@ -255,15 +245,11 @@ impl Restore<'_> {
     async fn begin_backup(
         &self,
         old: Revision,
-        (saved, spools): (&[SavedCursor], &[Key]),
+        saved: &[Cursor],
         is_new_cluster: bool,
     ) -> Result<(), Error> {
         // A shard has lost its cursors together with its keys, even if clients have written new keys since.
         let wants_cursors = is_new_cluster || self.all || self.shard.is_some();
-        let shards = self.restored_shards()?;
-        if wants_cursors {
-            cursors::begin(&shards, &self.range, self.timeout).await?;
-        }
         if is_new_cluster {
             self.skip_past_backup(old).await?;
         }
@@ -273,8 +259,7 @@ impl Restore<'_> {
         for range in &self.in_shard(&self.range) {
             cursors::write(self.client, (saved, range), self.timeout, self.progress).await?;
         }
-        let restored = (spools, saved, &self.range);
-        cursors::guard_spools(&shards, restored, self.timeout, self.progress).await
+        Ok(())
     }
 
     /// Returns the parts of `range` that belong to the restored shard, or all of it.
@@ -331,24 +316,16 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Reads the whole file. Fails if the cluster would refuse a key of an export. A
+    /// Reads the whole file, and counts its keys. Fails if the cluster would refuse a key of an export. A
     /// backup is not checked that way, because it can bring its own limits.
-    async fn validate(
-        &self,
-        source: &mut RestoreSource,
-        file: &Path,
-    ) -> Result<Contents, AdminError> {
+    async fn validate(&self, source: &mut RestoreSource, file: &Path) -> Result<u64, AdminError> {
         let patterns = match source {
             RestoreSource::Plain(..) => known_patterns(self.client).await,
             RestoreSource::Backup(_) => None,
         };
         let mut count = 0;
-        let mut spools = Vec::new();
         while let Some(put) = source.next_key(file)? {
             count += 1;
-            if self.wants(&put.key) && put.value.as_ref().and_then(SpoolPosition::parse).is_some() {
-                spools.push(put.key.clone());
-            }
             let is_wanted = count > self.skip && self.wants(&put.key);
             if is_wanted && let Some(patterns) = &patterns {
                 let value = put.value.unwrap_or_default();
@@ -362,7 +339,7 @@ impl Restore<'_> {
                 })?;
             }
         }
-        Ok(Contents { keys: count, spools })
+        Ok(count)
     }
 
     fn report(&self, Counts { written, kept, changed }: &Counts, (verb, details): (&str, String)) {

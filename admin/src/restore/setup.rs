@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use super::cursors;
 use crate::Operator;
 use crate::backup::BackupSetup;
 use quorate_client::router::Router;
@@ -80,8 +79,6 @@ impl<'a> Setup<'a> {
     /// without users everybody can access the keys.
     pub(super) async fn finish(self) -> Result<(), AdminError> {
         let settings = self.write_settings().await;
-        // Release the spools after the settings, which may shrink the history, and while the login is still valid.
-        let released = cursors::finish(self.client, self.timeout).await;
         let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
         let has_users = !self.wanted.access.is_empty();
         for changes in transactions(self.wanted.access) {
@@ -91,7 +88,6 @@ impl<'a> Setup<'a> {
             let switch = if has_switch { "; every client must now log in" } else { "" };
             self.progress.message(&format!("restored users and roles{switch}"));
         }
-        released?;
         settings.map_err(|error| {
             error.hint("some settings or certificate revocations were not restored")
         })
@@ -104,7 +100,6 @@ impl<'a> Setup<'a> {
             );
             return Ok(());
         }
-        let mut has_changed_history = false;
         for (id, shard) in shards::each(self.client, self.timeout).await? {
             let failed = shards::failed_in(id);
             let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
@@ -118,7 +113,6 @@ impl<'a> Setup<'a> {
                     .await
                     .map_err(&failed)?;
                 self.progress.message(&format!("the setting {name} is now '{value}'{place}"));
-                has_changed_history |= name == "history_bytes";
             }
             for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
                 Operator::new(&shard)
@@ -126,10 +120,6 @@ impl<'a> Setup<'a> {
                     .await
                     .map_err(&failed)?;
             }
-        }
-        if has_changed_history {
-            // Until the coordinators have learned of the limit, they would let spools publish more than it retains.
-            tokio::time::sleep(super::SETTINGS_DELAY).await;
         }
         Ok(())
     }

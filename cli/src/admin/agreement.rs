@@ -152,8 +152,6 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
         "upgrade_unfinished" => node(it).supported_version = 2,
         "cursor_far_behind" => node(it).cursors.far_behind = 1,
         "cursor_lost" => node(it).cursors.lost = 1,
-        "cursor_restored" => node(it).cursors.restored = 1,
-        "restore_unfinished" => node(it).cursors.is_restoring = true,
         "observer_silent" => node(it).observers = observer(|it| it.heard_ago = Millis(60_000)),
         "observer_behind" => node(it).observers = observer(|it| it.age = Some(Millis(60_000))),
         "observer_outdated" => node(it).observers = observer(|it| it.supported_version = 0),

@@ -103,11 +103,7 @@ impl Data {
             | Self::Keep(Keep { common, .. })
             | Self::Watch(Watch { common, .. })
             | Self::Publish(Publish { common, .. })
-            | Self::Cursor(
-                CursorCommand::List { common }
-                | CursorCommand::Remove { common, .. }
-                | CursorCommand::Pace { common, .. },
-            )
+            | Self::Cursor(CursorCommand::List { common } | CursorCommand::Remove { common, .. })
             | Self::Lease(LeaseCommand::List { common } | LeaseCommand::Revoke { common, .. })
             | Self::Whoami { common }
             | Self::Lock(Lock { common, .. })
@@ -469,16 +465,9 @@ pub(crate) enum CursorCommand {
     Remove {
         /// The name of the cursor
         name: CursorName,
-        #[command(flatten)]
-        common: Common,
-    },
-    /// Make spools wait for the reader of a cursor whenever it falls far behind. Requires an administrator
-    Pace {
-        /// The name of the cursor
-        name: CursorName,
-        /// Stop waiting for this cursor
+        /// Remove the cursor even if it has unread changes, which its reader then never gets
         #[arg(long)]
-        off: bool,
+        force: bool,
         #[command(flatten)]
         common: Common,
     },

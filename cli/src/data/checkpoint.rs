@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use quorate_admin::backup::{AsOf, BackupWriter, SavedCursor};
+use quorate_admin::backup::{AsOf, BackupWriter, select_cursors};
 use quorate_client::router::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
 use quorate_client::shards::core::common_keys;
 use quorate_node::checkpoint::load_file;
@@ -61,7 +61,7 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     if !is_plain {
         let ttls = store.leases().map(|(id, lease)| (id, lease.ttl)).collect();
         let cursors = if args.prefix.is_empty() { store.cursors() } else { Vec::new() };
-        let cursors = SavedCursor::select(cursors);
+        let cursors = select_cursors(cursors);
         writer.begin(&as_of, ttls, &cursors);
     }
     let range = prefix_range(&args.prefix);

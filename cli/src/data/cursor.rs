@@ -1,4 +1,4 @@
-//! `watch --cursor`, and `cursor list`, `remove` and `pace`.
+//! `watch --cursor`, and `cursor list` and `remove`.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use futures::FutureExt;
 use quorate_admin::json::RangeFields;
 use quorate_admin::shards;
 use quorate_client::router::command::{
-    CommandError, CursorChange, CursorError, CursorInfo, CursorName, KeyChange, Pacing, Range,
+    CommandError, Cursor, CursorError, CursorInfo, CursorName, KeyChange, Range,
 };
-use quorate_client::router::{ChangeOptions, Cursors, Router, ShardId};
+use quorate_client::router::{ChangeOptions, Changes, Cursors, Router, ShardId};
 use quorate_client::{Client, CursorReader, Delivery, Error, Revision};
 use rustix::process::Signal;
 use serde::Serialize;
@@ -270,31 +270,45 @@ pub(crate) async fn cursor(
 ) -> Result<Option<CommandOutput>, Failure> {
     match command {
         CursorCommand::List { common } => list(client, common.request).await.map(|()| None),
-        CursorCommand::Remove { name, common } => {
+        CursorCommand::Remove { name, force, common } => {
             let timeout = common.request.timeout;
+            if !force {
+                check_is_read(client, &name, timeout).await?;
+            }
             let options = ChangeOptions::default().timeout(timeout);
             let remove = async |shard: Cursors<'_>| shard.remove(&name, options.clone()).await;
             let revision = in_each_shard(client, &name, timeout, remove).await?;
             let json = RemovedJson { cursor: name.as_str(), removed: true, revision: revision.0 };
             Ok(Some(CommandOutput::done("removed", json)))
         }
-        CursorCommand::Pace { name, off, common } => {
-            let timeout = common.request.timeout;
-            let pace = async |shard: Cursors<'_>| {
-                let change = CursorChange::SetPacing { name: name.clone(), paces: !off };
-                shard.administer(change, timeout).await
-            };
-            in_each_shard(client, &name, timeout, pace).await?;
-            let text = if off { "pacing is off" } else { "pacing is on" };
-            Ok(Some(CommandOutput::done(text, PacedJson { cursor: name.as_str(), paces: !off })))
-        }
     }
 }
 
-#[derive(Serialize)]
-struct PacedJson<'a> {
-    cursor: &'a str,
-    paces: bool,
+/// Refuses to remove a cursor whose reader would miss changes. The store refuses if the reader is running.
+async fn check_is_read(
+    client: &Router,
+    name: &CursorName,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    for (id, shard) in shards::each(client, timeout).await? {
+        let all = Cursors::new(&shard).list(timeout).await.map_err(shards::failed_in(id))?;
+        let Some(info) = all.iter().find(|it| it.cursor.name == *name && !it.is_held) else {
+            continue;
+        };
+        let Cursor { range, revision, .. } = &info.cursor;
+        let mut changes = Changes::new(&shard.pinned(), range.clone(), *revision).with_events();
+        // The MQTT broker's cursor follows keys that no client can watch.
+        let has_unread = info.has_lost()
+            || name.is_reserved()
+            || changes.next_until(Revision(revision.0 + info.behind)).await?.is_some();
+        if has_unread {
+            return Err(Failure::refused(format!(
+                "the cursor {name} has changes that its reader has not read; start that reader, \
+                 or add --force if it will never run again"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Changes the named cursor in every shard that has it. Returns the last result.
@@ -342,9 +356,7 @@ async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
         print_message("there are no cursors; create one with `quorate watch --cursor NAME`");
         return Ok(());
     };
-    let heads = [
-        "CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "PACES", "SET",
-    ];
+    let heads = ["CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "SET"];
     let heads = heads.into_iter().chain(first.map(|_| "SHARD")).map(str::to_owned);
     let mut rows: Vec<Vec<_>> = vec![heads.collect()];
     for (shard, info) in &cursors {
@@ -354,7 +366,7 @@ async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
     outcome
 }
 
-fn as_row(info: &CursorInfo) -> [String; 10] {
+fn as_row(info: &CursorInfo) -> [String; 9] {
     let cursor = &info.cursor;
     let first = escaped(cursor.range.first().as_bytes());
     let keys = match &cursor.range {
@@ -371,12 +383,6 @@ fn as_row(info: &CursorInfo) -> [String; 10] {
         format!("{} KiB", info.history_bytes.div_ceil(1 << 10)),
         info.lost_through.map_or("-".to_owned(), |last| format!("up to {last}")),
         cursor.owner.as_ref().map_or("-".to_owned(), ToString::to_string),
-        match info.pacing {
-            None => "no",
-            Some(Pacing::UntilMoved) => "restored",
-            Some(Pacing::WhileMoving | Pacing::Always) => "yes",
-        }
-        .to_owned(),
         time::local(info.set_at),
     ]
 }
@@ -390,7 +396,6 @@ struct CursorJson<'a> {
     history_bytes: u64,
     lost_through: Option<u64>,
     owner: Option<String>,
-    paces: bool,
     time: Option<String>,
     #[serde(flatten)]
     range: RangeFields<'a>,
@@ -408,7 +413,6 @@ fn as_json(info: &CursorInfo, shard: Option<ShardId>) -> CursorJson<'_> {
         history_bytes: info.history_bytes,
         lost_through: info.lost_through.map(|last| last.0),
         owner: cursor.owner.as_ref().map(ToString::to_string),
-        paces: info.pacing.is_some(),
         time: time::utc(info.set_at),
         range: RangeFields::of(&cursor.range),
         shard: shard.map(|id| id.0),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, Pace};
+use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
@@ -132,13 +132,13 @@ impl Connection {
     /// Applies a command at most once.
     pub(crate) async fn change(
         &self,
-        (command, pace): (Command, Pace),
+        command: Command,
         user: Option<Principal>,
         delivery: Delivery,
         deadline: Instant,
     ) -> Result<Applied, Error> {
         let _slot = acquire(&self.0.slots, deadline).await?;
-        match self.run(Request::Change { command, pace, user, delivery }, deadline).await? {
+        match self.run(Request::Change { command, user, delivery }, deadline).await? {
             Outcome::Applied(applied) => Ok(applied),
             _ => unreachable!("each kind of request has its own outcome"),
         }

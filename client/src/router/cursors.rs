@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::command::{
-    Command, CursorChange, CursorInfo, CursorName, Operation, OperationResult, Txn,
+    Command, Cursor, CursorInfo, CursorName, Operation, OperationResult, Txn,
 };
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::Level;
@@ -42,10 +42,10 @@ impl<'a> Cursors<'a> {
         Cursors(&self.0.pinned()).change(remove, options).await
     }
 
-    /// Applies an administrator's change.
-    pub async fn administer(self, change: CursorChange, timeout: Duration) -> Result<(), Error> {
+    /// Creates a cursor from a backup, unless it exists. Only an administrator may do so.
+    pub async fn restore(self, cursor: Cursor, timeout: Duration) -> Result<(), Error> {
         let options = ChangeOptions::default().timeout(timeout);
-        self.0.pinned().command(Command::Cursor(Box::new(change)), options).await.map(drop)
+        self.0.pinned().command(Command::RestoreCursor(Box::new(cursor)), options).await.map(drop)
     }
 
     pub(crate) async fn change(

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{
-    Answer, Command, CommandError, Get, GetResult, Operation, OperationResult, Pace, Range,
-    ShardError, Txn,
+    Answer, Command, CommandError, Get, GetResult, Operation, OperationResult, Range, ShardError,
+    Txn,
 };
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::record::Key;
@@ -64,7 +64,7 @@ impl Router {
             lock_mirrors: PerKey::default(),
         };
         Self {
-            own: Shard { connection, user: None, via: None, pace: Pace::Unpaced },
+            own: Shard { connection, user: None, via: None },
             shared: Arc::new(shared),
             is_pinned: false,
         }
@@ -119,13 +119,6 @@ impl Router {
     #[must_use]
     pub fn pinned(&self) -> Self {
         Self { is_pinned: true, ..self.clone() }
-    }
-
-    /// Returns a router whose changes wait for pacing cursors. A change that must wait fails with
-    /// [`Refused::Paced`](super::Refused::Paced).
-    #[must_use]
-    pub fn paced(&self, pace: Pace) -> Self {
-        Self { own: Shard { pace, ..self.own.clone() }, ..self.clone() }
     }
 
     /// Returns a pinned router that sends reads and lists only to the node or observer at `address`. A server's address

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, Pace, Txn};
+use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::rpc::kv::{Level, Read};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
@@ -29,7 +29,6 @@ pub(super) struct Shard {
     pub(super) user: Option<Arc<User>>,
     /// If set, reads go only to this address.
     pub(super) via: Option<Address>,
-    pub(super) pace: Pace,
 }
 
 /// The user on whose behalf a gateway calls.
@@ -43,7 +42,7 @@ pub(super) struct User {
 impl Shard {
     /// Returns a handle for the same user on another shard.
     pub(super) fn with_connection(&self, connection: Connection) -> Self {
-        Self { connection, user: self.user.clone(), via: None, pace: self.pace }
+        Self { connection, user: self.user.clone(), via: None }
     }
 
     pub(super) fn principal(&self) -> Option<Principal> {
@@ -57,7 +56,7 @@ impl Shard {
         deadline: Instant,
     ) -> Result<Applied, Error> {
         let _slot = self.user_slot(deadline).await?;
-        self.connection.change((command, self.pace), self.principal(), delivery, deadline).await
+        self.connection.change(command, self.principal(), delivery, deadline).await
     }
 
     pub(super) async fn read(

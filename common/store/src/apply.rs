@@ -96,7 +96,7 @@ impl Store {
                 }
                 Err(error) => Answer::Failed(error),
             },
-            Command::Cursor(change) => self.change_cursor(*change, &request.origin),
+            Command::RestoreCursor(cursor) => self.restore_cursor(*cursor, &request.origin),
             Command::Purge(step) => self.purge(step, entry_id.index, &request.origin),
             Command::RaiseVersion { to } => self.raise_state_machine_version(to, &request.origin),
             Command::Barrier(barrier) => self.open_epoch(entry_id, &request.origin, &barrier),

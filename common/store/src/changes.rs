@@ -388,14 +388,6 @@ impl Changes {
         self.offsets.get(first).map_or(0, |offset| self.end - offset)
     }
 
-    /// Returns the time at which the changes after a revision grew beyond `bytes`, or `None` if they have not.
-    pub(crate) fn time_beyond(&self, revision: Revision, bytes: u64) -> Option<Timestamp> {
-        let first = self.count_through(revision.max(self.oldest));
-        let limit = self.offsets.get(first)?.saturating_add(bytes);
-        let last = self.offsets.partition_point(|offset| *offset <= limit) - 1;
-        (self.end > limit).then(|| self.kept[last].origin.time)
-    }
-
     /// The oldest revision after which the changes take at most `bytes_max`.
     pub(crate) fn oldest_within(&self, bytes_max: u64) -> Revision {
         let surplus = self.offsets.partition_point(|offset| self.end - offset > bytes_max);

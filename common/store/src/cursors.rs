@@ -2,11 +2,11 @@
 
 use quorate_protocol::access::{Name, Principal, encode};
 use quorate_protocol::command::{
-    CURSORS_MAX, CURSORS_OF_USER_MAX, CommandError, Cursor, CursorError, CursorInfo, CursorName,
-    Pacing, SetCursor,
+    Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, CommandError, Cursor, CursorError, CursorInfo,
+    CursorName, SetCursor, TxnResult,
 };
 use quorate_protocol::exact;
-use quorate_protocol::ids::Revision;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::time::Timestamp;
 
 use crate::changes::Origin;
@@ -19,7 +19,6 @@ impl Store {
     pub fn cursors(&self) -> Vec<CursorInfo> {
         let info = |(cursor, set_at): (Cursor, Timestamp)| CursorInfo {
             set_at,
-            pacing: self.pacing(&cursor.name),
             is_held: self.is_held(&cursor),
             behind: self.revision.0.saturating_sub(cursor.revision.0),
             history_bytes: self.changes.bytes_after(cursor.revision),
@@ -80,9 +79,6 @@ impl Store {
         if old.as_ref() != Some(&cursor) {
             self.set_system(&cursor.name.key(), Some(encode(&cursor)), origin);
         }
-        if cursor.revision != at && self.pacing(&cursor.name) == Some(Pacing::UntilMoved) {
-            self.set_pacing(&cursor.name, Some(Pacing::WhileMoving), origin);
-        }
         Ok(cursor.revision)
     }
 
@@ -98,24 +94,23 @@ impl Store {
             Some(old) if self.is_held(&old) => Err(CommandError::Cursor(name, CursorError::Held)),
             Some(old) => {
                 self.set_system(&name.key(), None, origin);
-                self.set_pacing(&name, None, origin);
                 Ok(old.revision)
             }
         }
     }
 
-    /// Returns how a cursor paces, or `None` if it is not a pacing cursor.
-    pub(crate) fn pacing(&self, name: &CursorName) -> Option<Pacing> {
-        let key = name.pacing_key();
-        let record = self.records.get(&key)?;
-        self.check(record);
-        exact::decode::<(CursorName, Pacing)>(record.value()).map(|(_, pacing)| pacing)
-    }
-
-    pub(crate) fn set_pacing(&mut self, name: &CursorName, to: Option<Pacing>, origin: &Origin) {
-        if self.pacing(name) != to {
-            self.set_system(&name.pacing_key(), to.map(|to| encode(&(name, to))), origin);
+    pub(crate) fn restore_cursor(&mut self, cursor: Cursor, origin: &Origin) -> Answer {
+        if self.cursor(&cursor.name).is_none() {
+            if !self.has_room_for_cursor(&Principal::Machine) {
+                return Answer::Failed(CommandError::Cursor(cursor.name, CursorError::TooMany));
+            }
+            // The position stays in the old history, so the reader learns that it has missed changes.
+            let revision = cursor.revision.min(self.revision);
+            let cursor = Cursor { revision, holder: LeaseId::NONE, ..cursor };
+            self.set_system(&cursor.name.key(), Some(encode(&cursor)), origin);
+            self.revision = self.revision.next();
         }
+        Answer::Txn(TxnResult { revision: self.revision, succeeded: true, results: Vec::new() })
     }
 
     /// Looks up a cursor. Fails if this transaction has already changed the cursor.
@@ -131,11 +126,11 @@ impl Store {
         Ok(self.cursor(name))
     }
 
-    pub(crate) fn is_held(&self, cursor: &Cursor) -> bool {
+    fn is_held(&self, cursor: &Cursor) -> bool {
         self.leases.get(cursor.holder).is_some()
     }
 
-    pub(crate) fn has_room_for_cursor(&self, who: &Principal) -> bool {
+    fn has_room_for_cursor(&self, who: &Principal) -> bool {
         let all = self.all_cursors();
         let owner = self.owner(who).filter(|_| who.is_limited());
         let owned = all.iter().filter(|(cursor, _)| owner.is_some() && cursor.owner == owner);

@@ -23,8 +23,7 @@
 //! were written.
 //!
 //! An *event* exists only in the history: it consumes a revision, but changes no record. A *cursor* is a watcher's
-//! position, stored in the state. `Compact` stops at the oldest cursor; only `Shrink` compacts past it. A
-//! *pacing* cursor prevents that by making paced writers wait ([`Store::check_pace`]).
+//! position, stored in the state. `Compact` stops at the oldest cursor; only `Shrink` compacts past it.
 //!
 //! # Sessions
 //!
@@ -101,7 +100,6 @@ mod apply;
 mod permissions;
 mod users;
 mod cursors;
-mod pacing;
 mod purge;
 mod hooks;
 mod prepared;
@@ -124,7 +122,6 @@ use quorate_protocol::time::Timestamp;
 
 pub use leases::Lease;
 pub use load::{BadSnapshot, Loading};
-pub use pacing::{HistoryRoom, history_bytes_of};
 pub use permissions::Action;
 pub use purge::LastPurge;
 pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};

@@ -5,6 +5,7 @@ use quorate_protocol::entry::{FRAME_HEADER_BYTES, Token};
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber, Revision, ShardId};
+use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 
 use super::*;
@@ -55,7 +56,7 @@ fn a_batch_is_limited_and_the_coordinators_commands_fill_only_half_of_it() {
         assert!(orderer.waiting.push(change(Author::MACHINE, command.clone(), 0)));
     }
     let settings = Settings::default();
-    let limits = (&settings, &Patterns::compile(&settings).unwrap());
+    let limits = &Patterns::compile(&settings).unwrap();
     let tail = EntryId::new(1, 100);
     let batch = in_step(|step| orderer.order(step, tail, limits, &mut Shares::default()));
     assert_eq!(batch.last, EntryId::new(1, 100 + BATCH_ENTRIES_MAX as u64));

@@ -1,5 +1,5 @@
 use quorate_protocol::access::{Principal, Proof, Serial};
-use quorate_protocol::command::{Get, Operation, Pace, Range, Txn};
+use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber};
 
@@ -12,7 +12,7 @@ const MIB: usize = 1 << 20;
 pub(crate) fn change(author: Author, command: Command, bytes: usize) -> QueuedChange {
     let request = RequestNumber(1);
     let token = Token { client: ClientId(1), request, done: request, start_index: Index(0) };
-    let change = Change { token, command, shard: None, pace: Pace::Unpaced };
+    let change = Change { token, command, shard: None };
     QueuedChange { call: CallId(1), author, change, bytes, deadline: Moment(u64::MAX) }
 }
 

@@ -3,11 +3,11 @@
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
 use quorate_protocol::command::{
-    Add, Attempt, Command, Compare, Cursor, CursorChange, Delete, Get, Operation, Pace, Put, Range,
-    Relation, SetCursor, ShardCommand, Target, Txn,
+    Add, Attempt, Command, Compare, Delete, Get, Operation, Put, Range, Relation, SetCursor,
+    ShardCommand, Target, Txn,
 };
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{AttemptId, LeaseId, Revision, ShardId};
+use quorate_protocol::ids::{AttemptId, LeaseId, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::time::{Millis, Timestamp};
 
@@ -57,9 +57,6 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
         "delete" => Command::Txn(Txn::delete(key(args)?)),
         "publish" => {
             Command::Txn(Txn::publish(key(args)?, args.word().ok_or("no value")?.repeat(times)))
-        }
-        "pace" | "restore-cursor" | "begin-restore" => {
-            Command::Cursor(Box::new(cursor_change(name, args)?))
         }
         "cursor" => {
             let name = args.word().ok_or("no name")?.parse()?;
@@ -119,29 +116,6 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
 /// The keys of every cursor: all keys before `z`.
 fn cursor_range() -> Range {
     Range::Span("".into(), Some("z".into()))
-}
-
-fn cursor_change(command: &str, args: &mut Args<'_>) -> ScriptResult<CursorChange> {
-    let range = cursor_range();
-    if command == "begin-restore" {
-        return Ok(CursorChange::BeginRestore { range });
-    }
-    let name = args.word().ok_or("no name")?.parse()?;
-    if command == "pace" {
-        return Ok(CursorChange::SetPacing { name, paces: true });
-    }
-    let cursor = Cursor { name, range, revision: Revision(1), holder: LeaseId::NONE, owner: None };
-    Ok(CursorChange::Restore { cursor, paces: true })
-}
-
-pub(super) fn pace(args: &mut Args<'_>) -> Pace {
-    if args.flag("needs-cursor") {
-        Pace::NeedsCursor
-    } else if args.flag("paced") {
-        Pace::Paced
-    } else {
-        Pace::Unpaced
-    }
 }
 
 fn users(args: &mut Args<'_>) -> ScriptResult<Vec<AccessChange>> {

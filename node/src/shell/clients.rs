@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Author, Denial, Principal, Via};
-use quorate_protocol::command::{Answer, Command, CursorChange, ShardCommand};
+use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{
@@ -312,7 +312,7 @@ fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {
     }
 }
 
-/// Describes a request that changes users, roles, pacing or the state machine version.
+/// Describes a request that changes users, roles or the state machine version.
 fn audited(request: &KvRequest) -> Option<String> {
     let KvRequest::Change { change, .. } = request else { return None };
     match &change.command {
@@ -324,13 +324,6 @@ fn audited(request: &KvRequest) -> Option<String> {
             }
             Some(parts.join("; "))
         }
-        Command::Cursor(change) => match &**change {
-            CursorChange::SetPacing { name, paces } => Some(format!(
-                "turn pacing {} for the cursor {name}",
-                if *paces { "on" } else { "off" }
-            )),
-            CursorChange::Restore { .. } | CursorChange::BeginRestore { .. } => None,
-        },
         Command::RaiseVersion { to } => Some(format!("raise the state machine version to {to}")),
         _ => None,
     }

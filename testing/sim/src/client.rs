@@ -8,7 +8,7 @@ use quorate_client::connection::core::{Address, Delivery, Outcome, Request, Requ
 use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range, Txn,
+    Answer, Command, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Txn,
     TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
@@ -249,9 +249,7 @@ impl Client {
         match task {
             Task::Change(_, _, None) => Request::Token,
             Task::Change(_, command, Some(delivery)) => {
-                let is_paced = env.rng.percent(self.unusual_percent);
-                let pace = if is_paced { Pace::Paced } else { Pace::Unpaced };
-                Request::Change { command, pace, user: None, delivery }
+                Request::Change { command, user: None, delivery }
             }
             Task::Read(read) => {
                 let route = match !read.nearby && env.rng.percent(85) {

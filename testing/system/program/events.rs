@@ -111,7 +111,9 @@ fn a_reader_does_not_recreate_a_cursor_that_has_disappeared() {
     let mut rule = start_rule(&fleet, "rule", "2s", "echo ran >>fired");
     wait_for(&fleet, "fired", "ran");
     rule.signal(Signal::STOP);
-    wait_until("the lease expires", || fleet.run(&["cursor", "remove", "c"]).status.success());
+    wait_until("the lease expires", || {
+        fleet.run(&["cursor", "remove", "c", "--force"]).status.success()
+    });
     rule.signal(Signal::CONT);
     wait_for(&fleet, "rule.log", "changes may have been missed");
     assert_eq!(rule.wait_ended().code(), Some(3));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, Pace};
+use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Refused};
@@ -31,7 +31,7 @@ pub struct CallId {
 #[derive(Clone, Debug)]
 pub enum Request {
     /// Applies a command at most once. Ends with [`Outcome::Applied`].
-    Change { command: Command, pace: Pace, user: Option<Principal>, delivery: Delivery },
+    Change { command: Command, user: Option<Principal>, delivery: Delivery },
     /// Issues a token for a later change. Ends with [`Outcome::Token`].
     Token,
     /// Reads keys. Ends with [`Outcome::Read`]. If `waits_for_locks` is set, a read that hits a lock is retried.

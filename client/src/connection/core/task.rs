@@ -5,7 +5,7 @@
 //! the attempts can have been applied.
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Answer, Command, CommandError, Pace};
+use quorate_protocol::command::{Answer, Command, CommandError};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::rpc::kv::{
@@ -38,9 +38,8 @@ pub(super) enum Task {
 impl Task {
     pub(super) fn new(request: Request, now: Moment, shard: Option<ShardId>) -> Self {
         match request {
-            Request::Change { command, pace, user, delivery } => Self::Change(ChangeTask {
+            Request::Change { command, user, delivery } => Self::Change(ChangeTask {
                 command,
-                pace,
                 user,
                 delivery,
                 stage: ChangeStage::Pausing,
@@ -127,7 +126,6 @@ impl TokenTask {
 #[derive(Debug)]
 pub(super) struct ChangeTask {
     command: Command,
-    pace: Pace,
     user: Option<Principal>,
     delivery: Delivery,
     stage: ChangeStage,
@@ -174,12 +172,7 @@ impl ChangeTask {
     }
 
     fn send(&mut self, token: Token, cx: &mut Context<'_>) -> TaskResult {
-        let change = Change {
-            token,
-            command: self.command.clone(),
-            shard: cx.shared.shard,
-            pace: self.pace,
-        };
+        let change = Change { token, command: self.command.clone(), shard: cx.shared.shard };
         let request = KvRequest::Change { change, user: self.user.clone() };
         self.stage = ChangeStage::Sending(token, ToCoordinator::new(request));
         self.handle(Input::Wake, cx)

@@ -1,6 +1,6 @@
 //! Tests for cases that the simulator does not reach or does not check.
 
-use quorate_protocol::command::{Answer, Command, Pace, Txn};
+use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index};
 use quorate_protocol::rpc::kv::{
@@ -134,12 +134,7 @@ fn observer(cluster: u128) -> FindAnswer {
 }
 
 fn write(delivery: Delivery) -> Request {
-    Request::Change {
-        command: Command::Txn(Txn::put("k", "v")),
-        pace: Pace::Unpaced,
-        user: None,
-        delivery,
-    }
+    Request::Change { command: Command::Txn(Txn::put("k", "v")), user: None, delivery }
 }
 
 #[test]

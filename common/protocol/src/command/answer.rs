@@ -371,8 +371,8 @@ pub enum ShardError {
     )]
     OtherMove { range: Range, to: ShardId },
     #[error(
-        "the cursor {0} watches some of these keys; remove it with `quorate cursor remove`, or \
-         move other keys"
+        "the cursor {0} watches some of these keys, and cannot follow them to another shard; move other \
+         keys"
     )]
     Cursor(CursorName),
     #[error(

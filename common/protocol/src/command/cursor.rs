@@ -45,24 +45,6 @@ impl CursorName {
         Key::system(&["~cursor/", &self.0])
     }
 
-    /// Returns the system key that stores the [`Pacing`] of the cursor with this name.
-    #[must_use]
-    pub fn pacing_key(&self) -> Key {
-        Key::system(&["~pacing/", &self.0])
-    }
-
-    /// The keys of the [`Pacing`] of all pacing cursors.
-    #[must_use]
-    pub fn pacing_keys() -> Range {
-        Range::prefix(&Key::system(&["~pacing/"]))
-    }
-
-    /// The name of the cursor that exists while a restore is unfinished: see [`CursorChange::BeginRestore`].
-    #[must_use]
-    pub fn of_restore() -> Self {
-        Self("quorate.restore".to_owned())
-    }
-
     /// The keys of all cursors.
     #[must_use]
     pub fn all_keys() -> Range {
@@ -135,59 +117,6 @@ pub struct Cursor {
     pub owner: Option<Name>,
 }
 
-/// Determines when a *pacing* cursor holds back the [paced](Pace) writes to its range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Pacing {
-    /// While the cursor needs more than half of the history, unless its reader has stopped moving it.
-    WhileMoving,
-    /// While the cursor needs more than half of the history. The cursor came from a backup, and its reader has not
-    /// returned yet. The first move changes this to `WhileMoving`.
-    UntilMoved,
-    /// Until the cursor is removed. Only the cursor of an unfinished restore paces in this way.
-    Always,
-}
-
-/// An administrator's change to a cursor.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CursorChange {
-    /// Makes an existing cursor a pacing cursor, or an ordinary one.
-    SetPacing { name: CursorName, paces: bool },
-    /// Creates a cursor from a backup, without a holder. Does nothing if a cursor with this name exists.
-    Restore { cursor: Cursor, paces: bool },
-    /// Creates the cursor [`CursorName::of_restore`], which holds back all paced writes to `range`. The restore removes
-    /// that cursor when it has finished.
-    BeginRestore { range: Range },
-}
-
-/// Specifies whether a change waits for the pacing cursors on its keys. A writer that can keep its data uses this to
-/// avoid overrunning the history.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Pace {
-    #[default]
-    Unpaced,
-    /// The coordinator refuses the change while a pacing cursor holds it back.
-    Paced,
-    /// Like `Paced`, but the coordinator also refuses the change unless a pacing cursor on its keys has room for it. The
-    /// change therefore waits indefinitely if all their readers have stopped.
-    NeedsCursor,
-}
-
-/// The reason why a paced change must wait.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Holdup {
-    #[error("the reader of the cursor {0} is catching up")]
-    Reader(CursorName),
-    #[error(
-        "the cursor {0} was restored from a backup, and its reader has not returned; start its sink \
-         with --adopt-cluster, or run `quorate cursor remove {0}`"
-    )]
-    RestoredCursor(CursorName),
-    #[error("a restore has not finished; see `quorate status`")]
-    Restore,
-    #[error("no pacing cursor would keep the change")]
-    NoCursor,
-}
-
 /// A cursor and its status, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorInfo {
@@ -203,15 +132,12 @@ pub struct CursorInfo {
     pub history_bytes: u64,
     /// If the history was compacted past the cursor, the revision to which it was compacted.
     pub lost_through: Option<Revision>,
-    /// `None` unless this is a pacing cursor.
-    pub pacing: Option<Pacing>,
 }
 
 impl CursorInfo {
-    /// Returns whether the cursor has lost changes, other than through a restore that is reported separately.
     #[must_use]
     pub fn has_lost(&self) -> bool {
-        self.lost_through.is_some() && matches!(self.pacing, None | Some(Pacing::WhileMoving))
+        self.lost_through.is_some()
     }
 
     /// Returns whether the cursor retains more than half of `history_bytes_max`, but has not lost any changes yet.
@@ -230,14 +156,11 @@ pub enum CursorError {
     Held,
     #[error("has moved to revision {0}; continue from that revision")]
     Moved(Revision),
-    #[error(
-        "watches a different range of keys; choose another name, or remove the cursor with \
-         `quorate cursor remove`"
-    )]
+    #[error("watches a different range of keys; choose another name")]
     OtherRange,
     #[error(
         "cannot be created: the limit is {CURSORS_OF_USER_MAX} cursors per user and {CURSORS_MAX} \
-         per cluster; remove some with `quorate cursor remove`"
+         per cluster; `quorate cursor list` shows which ones have no reader"
     )]
     TooMany,
     #[error("has not read all changes yet")]

@@ -28,8 +28,7 @@ pub use answer::{
     TxnResult, USER_KEYS_MAX, WatchPosition, WatchScope,
 };
 pub use cursor::{
-    CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorChange, CursorError, CursorInfo, CursorName,
-    Holdup, Pace, Pacing, SetCursor,
+    CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorError, CursorInfo, CursorName, SetCursor,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
 pub use operations::{Add, Delete, Get, Lifetime, Publish, Put, parse_counter};
@@ -112,8 +111,8 @@ pub enum Command {
         needs_room: bool,
     },
     Shard(Box<ShardCommand>),
-    /// Changes a cursor in a way that only an administrator may.
-    Cursor(Box<CursorChange>),
+    /// Creates a cursor from a backup, without a holder. Does nothing if a cursor with this name exists.
+    RestoreCursor(Box<Cursor>),
     Purge(Purge),
 }
 
@@ -152,8 +151,8 @@ impl Command {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
             Self::Shard(command) => command.bytes(),
             Self::Grant { key, .. } | Self::Revoke { key, .. } => key.as_ref().map_or(0, Key::len),
-            Self::Cursor(change) => {
-                postcard::serialize_with_flavor(change, Size::default()).unwrap_or(usize::MAX)
+            Self::RestoreCursor(cursor) => {
+                postcard::serialize_with_flavor(cursor, Size::default()).unwrap_or(usize::MAX)
             }
             Self::Access(changes) => {
                 postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)

@@ -118,20 +118,11 @@ crate::kinds! {
     CURSOR_FAR_BEHIND = "cursor_far_behind", Warning, Cluster,
         "A cursor retains more than half of the history limit. At the limit, it loses changes.",
         "see `quorate cursor list`. A running reader may only be idle, and reports any real loss itself. If the \
-         cursor has no reader, start the cursor's reader, or run `quorate cursor \
-         remove`, or raise history_bytes";
+         cursor has no reader, start one, or raise history_bytes";
     CURSOR_LOST = "cursor_lost", Warning, Cluster,
         "A cursor has lost changes. Its reader is told which revisions are missing.",
         "see `quorate cursor list`. A running reader may only be idle, and reports any real loss itself. If the \
-         cursor has no reader, start the cursor's reader, or run `quorate cursor \
-         remove`";
-    CURSOR_RESTORED = "cursor_restored", Warning, Cluster,
-        "A sink's cursor has not moved since a restore.",
-        "start each sink with --adopt-cluster, or remove the cursor of a sink that no longer exists; see `quorate \
-         cursor list` and `quorate cursor remove`";
-    RESTORE_UNFINISHED = "restore_unfinished", Warning, Cluster,
-        "A restore is running, or was interrupted.",
-        "if the restore was interrupted, run it again with --merge --all";
+         cursor has no reader, start one";
     OBSERVER_SILENT = "observer_silent", Warning, Cluster,
         "An observer has stopped reporting. The cluster does not depend on observers.",
         "start the observer, or check its network; if it was shut down permanently, the cluster forgets it within \

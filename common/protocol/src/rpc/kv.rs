@@ -14,8 +14,8 @@ pub use self::status::{
 };
 use crate::access::{Denial, Principal};
 use crate::command::{
-    Answer, Command, CommandError, Holdup, KeyChange, Pace, RANGES_MAX, Range, Txn, TxnResult,
-    WatchPosition, WatchScope,
+    Answer, Command, CommandError, KeyChange, RANGES_MAX, Range, Txn, TxnResult, WatchPosition,
+    WatchScope,
 };
 use crate::entry::Token;
 use crate::entry_id::EntryId;
@@ -190,14 +190,13 @@ pub struct Change {
     pub command: Command,
     /// The shard that the change is meant for, if the client knows that the cluster is a shard.
     pub shard: Option<ShardId>,
-    pub pace: Pace,
 }
 
 impl Change {
-    /// An unpaced change that names no shard.
+    /// A change that names no shard.
     #[must_use]
     pub fn new(token: Token, command: Command) -> Self {
-        Self { token, command, shard: None, pace: Pace::Unpaced }
+        Self { token, command, shard: None }
     }
 }
 
@@ -458,9 +457,6 @@ pub enum Refused {
     /// This shard does not prepare the transaction now, in favour of other requests. Abort it, and start a new attempt.
     #[error("the shard is holding back cross-shard transactions for other requests; try again")]
     PrepareLater,
-    /// A paced change must wait. Keep its data, and try again later.
-    #[error(transparent)]
-    Paced(Holdup),
 }
 
 impl Refused {

@@ -243,7 +243,7 @@ impl Model {
             }
             Command::Barrier(_)
             | Command::Access(_)
-            | Command::Cursor(_)
+            | Command::RestoreCursor(_)
             | Command::Purge(_)
             | Command::Layer { .. }
             | Command::RaiseVersion { .. }

@@ -7,9 +7,9 @@ use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
-    Add, Answer, Barrier, Command, Compare, Cursor, CursorChange, CursorInfo, Delete, Get,
-    Lifetime, Operation, Publish, Purge, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor,
-    Target, Txn, WatchPosition, WatchScope,
+    Add, Answer, Barrier, Command, Compare, Cursor, CursorInfo, Delete, Get, Lifetime, Operation,
+    Publish, Purge, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition,
+    WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
@@ -86,36 +86,24 @@ fn headers(args: &mut Args<'_>) -> Headers {
 }
 
 fn show_cursor(info: &CursorInfo) -> String {
-    let CursorInfo { cursor, is_held, behind, history_bytes, lost_through, pacing, .. } = info;
+    let CursorInfo { cursor, is_held, behind, history_bytes, lost_through, .. } = info;
     let held = if *is_held { format!("held by {}", cursor.holder) } else { "free".to_owned() };
     let owner = cursor.owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
     let lost = lost_through.map(|last| format!(", lost through r{last}")).unwrap_or_default();
-    let pacing = pacing.map(|pacing| format!(", paces {pacing:?}")).unwrap_or_default();
     let name = &cursor.name;
     let at = cursor.revision;
-    format!(
-        "{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}{pacing}\n"
-    )
+    format!("{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}\n")
 }
 
-/// Parses `pace NAME [off=]`, `restore-cursor NAME KEYS REVISION [paces=]` and `begin-restore KEYS`.
-fn cursor_change(command: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
-    let first = args.word().ok_or("no argument")?;
-    let change = match command {
-        "pace" => CursorChange::SetPacing { name: first.parse()?, paces: !args.flag("off") },
-        "begin-restore" => CursorChange::BeginRestore { range: range(first) },
-        _ => {
-            let cursor = Cursor {
-                name: first.parse()?,
-                range: range(args.word().ok_or("no key")?),
-                revision: args.take()?,
-                holder: LeaseId::NONE,
-                owner: None,
-            };
-            CursorChange::Restore { cursor, paces: args.flag("paces") }
-        }
-    };
-    Ok(Command::Cursor(Box::new(change)))
+/// Parses `restore-cursor NAME KEYS REVISION`.
+fn restored_cursor(args: &mut Args<'_>) -> ScriptResult<Command> {
+    Ok(Command::RestoreCursor(Box::new(Cursor {
+        name: args.word().ok_or("no name")?.parse()?,
+        range: range(args.word().ok_or("no keys")?),
+        revision: args.take()?,
+        holder: LeaseId::NONE,
+        owner: None,
+    })))
 }
 
 fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
@@ -344,9 +332,7 @@ impl Runner {
                     output = self.apply(Command::Access(changes));
                 }
             }
-            "pace" | "restore-cursor" | "begin-restore" => {
-                output = self.apply(cursor_change(name, args)?);
-            }
+            "restore-cursor" => output = self.apply(restored_cursor(args)?),
             "skip-to" => output = self.apply(Command::SkipTo { revision: args.take()? }),
             "raise" => output = self.apply(Command::RaiseVersion { to: args.take()? }),
             "by" => self.author = Some(access::author(args, &self.store)?),

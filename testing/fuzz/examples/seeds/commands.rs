@@ -2,7 +2,7 @@
 
 use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{
-    Attempt, Command, CursorChange, Operation, Plan, Range, SetCursor, ShardCommand, Txn,
+    Attempt, Command, Cursor, Operation, Plan, Range, SetCursor, ShardCommand, Txn,
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, ClusterId, LeaseId, Revision, ShardId};
@@ -35,7 +35,6 @@ fn cursors() -> Vec<Command> {
         Command::RaiseVersion { to: 3 },
         Command::Grant { lease: holder, ttl: Millis(1_000), key: None },
         Command::Txn(Txn::of([Operation::SetCursor(Box::new(set))])),
-        Command::Cursor(Box::new(CursorChange::SetPacing { name: name(), paces: true })),
         Command::Access(vec![AccessChange::SetQuota {
             prefix: "k".to_owned(),
             bytes_max: Some(500),
@@ -44,7 +43,13 @@ fn cursors() -> Vec<Command> {
         Command::Layer { txn: txn(), needs_room: true },
         Command::Shrink { revision: Revision(3) },
         Command::SkipTo { revision: Revision(1 << 40) },
-        Command::Cursor(Box::new(CursorChange::BeginRestore { range: Range::all() })),
+        Command::RestoreCursor(Box::new(Cursor {
+            name: name(),
+            range: Range::all(),
+            revision: Revision(1),
+            holder,
+            owner: None,
+        })),
     ]
 }
 

@@ -11,7 +11,7 @@ use quorate_client::connection::core::{self as connection, Delivery, Outcome, Re
 use quorate_client::router::{Level, QueryResult};
 use quorate_client::shards::core::{Applied, Shards};
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, Pace, ShardCommand, ShardError, Txn};
+use quorate_protocol::command::{Command, ShardCommand, ShardError, Txn};
 use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
@@ -212,12 +212,7 @@ impl Caller {
         (command, change): (Command, Option<ChangeId>),
         deadline: Moment,
     ) -> Result<Applied, Error> {
-        let request = Request::Change {
-            command,
-            pace: Pace::Unpaced,
-            user: None,
-            delivery: Delivery::NewToken,
-        };
+        let request = Request::Change { command, user: None, delivery: Delivery::NewToken };
         match self.connection(shard).run(request, change, deadline).await? {
             Outcome::Applied(applied) => Ok(applied),
             other => unreachable!("a change ends with {other:?}"),

@@ -130,7 +130,6 @@ fn write(dir: &Path) {
         "role allow reader config/ --read",
         "user grant alice reader",
         "watch --prefix hall/ --events --cursor log --limit 0",
-        "cursor pace log",
         "quota set limited/ 2MiB",
         "device add old-lamp",
         "publish hall/bell ding",
@@ -177,7 +176,7 @@ fn check_shards(dir: &Path, age: Duration) {
     let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
     assert!(as_alice.status.success(), "{}", stderr(&as_alice));
 
-    scene.run("spool hall/sensor --dir spool");
+    scene.run("spool hall/sensor --dir spool --no-sink");
     let events = scene.run("watch --prefix hall/ --events --cursor log --limit 2");
     assert!(events.contains("hall/bell\tding\n"), "{events}");
     assert!(events.contains("hall/sensor\t21.5\n"), "{events}");

@@ -54,5 +54,5 @@ fn check_backup(dir: &Path, keys: &str) -> Detached {
 fn check_limits(run: impl Fn(&[&str]) -> String) {
     assert!(run(&["quota", "list"]).contains("limited/"));
     assert!(run(&["device", "limit", "old-lamp"]).contains("mqtt/old-lamp/"));
-    assert!(run(&["cursor", "list", "--json"]).contains("\"paces\":true"));
+    assert!(run(&["cursor", "list", "--json"]).contains("\"cursor\":\"log\""));
 }

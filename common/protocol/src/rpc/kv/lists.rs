@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Denial, Name, Permissions, Principal, ROLES_MAX};
-use crate::command::{CURSORS_MAX, CursorInfo, Pacing};
+use crate::command::{CURSORS_MAX, CursorInfo};
 use crate::ids::Revision;
 use crate::list;
 use crate::metrics::QuotaUsage;
@@ -43,10 +43,6 @@ pub struct CursorCounts {
     pub far_behind: u32,
     /// The number of cursors that have lost changes.
     pub lost: u32,
-    /// The number of pacing cursors that were restored from a backup, and have not moved since.
-    pub restored: u32,
-    /// Whether a restore has begun, but has not finished.
-    pub is_restoring: bool,
 }
 
 impl CursorCounts {
@@ -57,8 +53,6 @@ impl CursorCounts {
             counts.all += 1;
             counts.far_behind += u32::from(cursor.is_far_behind(history_bytes_max));
             counts.lost += u32::from(cursor.has_lost());
-            counts.restored += u32::from(cursor.pacing == Some(Pacing::UntilMoved));
-            counts.is_restoring |= cursor.pacing == Some(Pacing::Always);
         }
         counts
     }
