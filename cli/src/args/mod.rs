@@ -104,7 +104,7 @@ pub(crate) enum Command {
     Ready(Ready),
     #[command(flatten)]
     Data(Box<Data>),
-    /// Publish each line of standard input exactly once and in order, buffering on disk while offline
+    /// Publish each line of standard input as an event, and keep it on disk until a sink has stored it
     Spool(Spool),
     /// Copy the changes of a key prefix into a database (change data capture)
     #[command(subcommand)]

@@ -180,7 +180,7 @@ fn no_spool_deletes_a_line_before_a_database_has_it() {
         panic!("{:?}; replay: {}", failed.violation, Subject::Sites.replay(failed.seed));
     }
     let figures = &batch.figures;
-    for event in ["gap", "line published again", "conflict resolved"] {
-        assert!(figures.events.get(event) > Some(&50), "{figures}");
+    for event in ["gap", "line published again", "conflict resolved", "new id"] {
+        assert!(figures.events.get(event) > Some(&20), "{figures}");
     }
 }

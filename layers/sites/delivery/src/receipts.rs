@@ -2,13 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::command::{Compare, KeyChange, Range, Relation, Target, Txn};
+use quorate_protocol::command::{
+    Compare, Delete, KeyChange, Operation, Range, Relation, Target, Txn,
+};
 use quorate_protocol::record::Key;
 
 use crate::position::{POSITION_SUFFIX, Position};
 
 /// The prefix of all receipts.
 pub const RECEIPTS_PREFIX: &str = "receipts/";
+
+/// The maximum number of receipts that one transaction deletes.
+const DELETES_MAX: usize = 500;
 
 #[must_use]
 pub fn receipt_key(position_key: &Key) -> Key {
@@ -24,7 +29,8 @@ pub fn is_receipt(key: &Key) -> bool {
 /// Returns the transactions that confirm the batches among these changes. The changes are whole revisions, in order,
 /// and a database has committed them. The transactions may be applied in any order, late, or never.
 ///
-/// A receipt is deleted together with its position key, so that a device's quota also bounds its receipts.
+/// A receipt is deleted together with its position key. One transaction of a device causes at most one of the sink's,
+/// unless it deletes hundreds of keys.
 #[must_use]
 pub fn receipts_for(committed: &[KeyChange]) -> Vec<Txn> {
     let mut newest = BTreeMap::<&Key, Option<Position>>::new();
@@ -40,19 +46,21 @@ pub fn receipts_for(committed: &[KeyChange]) -> Vec<Txn> {
             };
             // The events are missing if a restore or an `undo` wrote the position, or if their key is outside the
             // sink's prefix.
-            let position = Position::parse(&item.value).filter(|it| it.events == Some(events));
-            let Some(position) = position else { continue };
+            let is_batch = |it: &Position| it.events == Some(events) && changes.len() == events + 1;
+            let Some(position) = Position::parse(&item.value).filter(is_batch) else { continue };
             let known = newest.entry(key).or_default();
             if known.as_ref().is_none_or(|it| it.id != position.id || it.last < position.last) {
                 *known = Some(position);
             }
         }
     }
-    let txn = |(key, position): (&Key, Option<Position>)| match position {
-        Some(position) => raise(receipt_key(key), &position),
-        None => Txn::delete(receipt_key(key)),
-    };
-    newest.into_iter().map(txn).collect()
+    let deleted: Vec<_> =
+        newest.iter().filter(|(_, it)| it.is_none()).map(|(key, _)| key).collect();
+    let delete = |key: &&&Key| Operation::Delete(Delete::of(Range::Key(receipt_key(key))));
+    let deletes =
+        deleted.chunks(DELETES_MAX).map(|keys| Txn::of(Vec::from_iter(keys.iter().map(delete))));
+    let raises = newest.iter().filter_map(|(key, it)| Some(raise(receipt_key(key), it.as_ref()?)));
+    raises.chain(deletes).collect()
 }
 
 /// Writes a receipt, unless a faster sink has confirmed at least as much for the same spool.
@@ -65,4 +73,43 @@ fn raise(key: Key, position: &Position) -> Txn {
     let [low, high] = position.bounds_of_later();
     let compares = vec![compare(Relation::Greater, low), compare(Relation::Less, high)];
     Txn { compares, then: Vec::new(), otherwise: Txn::put(key, position.to_string()).then }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::command::Item;
+    use quorate_protocol::ids::{LeaseId, Revision};
+    use quorate_protocol::record::Headers;
+    use quorate_protocol::time::Timestamp;
+
+    use super::*;
+
+    /// Returns a revision that writes or deletes this many position keys.
+    fn revision(keys: usize, value: Option<&str>) -> Vec<KeyChange> {
+        let (revision, time) = (Revision(2), Timestamp(0));
+        let change = |number| {
+            let key = Key::from(format!("{number}.spool"));
+            let item = value.map(|value| Item {
+                key: key.clone(),
+                value: value.into(),
+                headers: Headers::default(),
+                created: revision,
+                modified: revision,
+                changes: 1,
+                lease: LeaseId::NONE,
+                ttl: None,
+                time,
+            });
+            KeyChange { revision, time, user: None, key, item, previous: None, is_event: false }
+        };
+        (0..keys).map(change).collect()
+    }
+
+    #[test]
+    fn a_device_cannot_multiply_its_transactions() {
+        let position = Some("aL1C00000000E0");
+        assert_eq!(receipts_for(&revision(1, position)).len(), 1);
+        assert_eq!(receipts_for(&revision(1_000, position)).len(), 0);
+        assert_eq!(receipts_for(&revision(1_000, None)).len(), 2);
+    }
 }

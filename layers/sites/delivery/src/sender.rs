@@ -53,7 +53,7 @@ pub enum Confirmation {
 /// The spool's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Read the position key, and call [`Sender::read_position`].
+    /// Read the position key and the receipt, and call [`Sender::read`].
     Read,
     /// Send a [`Sender::batch`] that starts at the oldest line. Then call [`Sender::published`] or [`Sender::failed`].
     Publish { lines_max: usize },
@@ -68,8 +68,8 @@ pub enum Next {
 pub enum Found {
     /// The spool's own position, with its last line.
     Ours(u64),
-    /// Nothing. Store a new id, and call [`Sender::take_id`]. A copy of the spool may have left a receipt under the old
-    /// id, which would hide all lower ones.
+    /// The key is gone, but a copy of the spool has left a receipt, which would hide all lower ones of the same id. Store
+    /// a new id, and call [`Sender::take_id`].
     NeedsId,
     Conflict(Conflict),
 }
@@ -88,8 +88,6 @@ pub enum Conflict {
 pub struct Sender {
     position_key: Key,
     id: String,
-    /// Whether the position key has not had `id` yet.
-    is_id_new: bool,
     confirmation: Confirmation,
     /// The condition that the position key is unchanged since it was last seen. `None` if the key must be read.
     expected: Option<Target>,
@@ -117,7 +115,6 @@ impl Sender {
         Self {
             position_key,
             id,
-            is_id_new: false,
             confirmation,
             expected: None,
             batch_lines: BATCH_LINES_FIRST,
@@ -151,20 +148,24 @@ impl Sender {
         self.expected = None;
     }
 
-    pub fn read_position(
+    /// Takes the values of the position key and of the receipt. A spool without a sink reads no receipt.
+    pub fn read(
         &mut self,
         lines: &mut impl Lines,
-        value: Option<&Value>,
+        [position, receipt]: [Option<Value>; 2],
         now: Moment,
     ) -> io::Result<Found> {
-        let Some(value) = value else {
-            if !self.is_id_new {
-                return Ok(Found::NeedsId);
+        let conflict = receipt.map_or(Ok(None), |it| self.read_receipt(lines, &it, now))?;
+        let value = match (position, conflict) {
+            (None, Some(_)) => return Ok(Found::NeedsId),
+            (Some(_), Some(conflict)) => return Ok(Found::Conflict(conflict)),
+            (None, None) => {
+                self.expected = Some(Target::Created(Revision(0)));
+                return Ok(Found::Ours(0));
             }
-            self.expected = Some(Target::Created(Revision(0)));
-            return Ok(Found::Ours(0));
+            (Some(value), None) => value,
         };
-        let position = match Position::parse(value) {
+        let position = match Position::parse(&value) {
             None => return Ok(Found::Conflict(Conflict::Program)),
             Some(other) if other.id != self.id => return Ok(Found::Conflict(Conflict::Spool)),
             Some(other) if !has(lines, &other)? => return Ok(Found::Conflict(Conflict::Copy)),
@@ -174,14 +175,12 @@ impl Sender {
         if position.last > lines.deleted() && self.unconfirmed.is_none() {
             self.published(lines, &position, (now, now))?;
         }
-        self.is_id_new = false;
-        self.expected = Some(Target::Value(value.clone()));
+        self.expected = Some(Target::Value(value));
         Ok(Found::Ours(position.last))
     }
 
     pub fn take_id(&mut self, id: String) {
         self.id = id;
-        self.is_id_new = true;
         self.unconfirmed = None;
     }
 
@@ -208,7 +207,6 @@ impl Sender {
         position: &Position,
         (sent_at, now): (Moment, Moment),
     ) -> io::Result<()> {
-        self.is_id_new = false;
         self.expected = Some(Target::Value(position.to_string().into()));
         let before = self.unconfirmed;
         if before.is_some() {

@@ -1,11 +1,11 @@
 //! Tells spools which of their lines the database has.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use quorate_client::router::command::KeyChange;
 use quorate_client::router::{ChangeOptions, Router};
-use quorate_client::{Error, ErrorKind};
 use quorate_delivery::receipts_for;
 use tokio::time::timeout;
 
@@ -16,8 +16,7 @@ const AT_ONCE: usize = 128;
 
 #[derive(Debug, Default)]
 pub(crate) struct Receipts {
-    /// The number of receipts that the cluster has refused.
-    refused: u64,
+    failures: u64,
 }
 
 impl Receipts {
@@ -29,21 +28,19 @@ impl Receipts {
             stream::iter(receipts_for(committed)).map(write).buffer_unordered(AT_ONCE);
         let all = async {
             while let Some(outcome) = outcomes.next().await {
-                outcome.err().inspect(|error| self.report(error));
+                outcome.err().inspect(|error| self.warn(error));
             }
         };
-        let _ = timeout(TIMEOUT, all).await;
+        if timeout(TIMEOUT, all).await.is_err() {
+            self.warn(&"the cluster did not respond in time");
+        }
     }
 
-    /// Warns about the 1st, 2nd, 4th and so on of the refusals. The sink's reads report an outage.
-    fn report(&mut self, error: &Error) {
-        if matches!(error, Error::Refused(_) | Error::Failed(_))
-            && error.kind() != ErrorKind::Unavailable
-        {
-            self.refused += 1;
-            if self.refused.is_power_of_two() {
-                tracing::warn!(%error, "cannot write a receipt, so a spool keeps its lines");
-            }
+    /// Warns about the 1st, 2nd, 4th and so on of the failures.
+    fn warn(&mut self, error: &dyn Display) {
+        self.failures += 1;
+        if self.failures.is_power_of_two() {
+            tracing::warn!(%error, "cannot write a receipt, so a spool keeps its lines");
         }
     }
 }

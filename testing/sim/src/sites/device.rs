@@ -117,12 +117,17 @@ impl Device {
         let (now, key) = (cluster.now, self.position_key());
         let Self { disk, sender, .. } = self;
         match sender.next(disk, now) {
-            Next::Read => match sender.read_position(disk, cluster.read(&key).as_ref(), now)? {
-                Found::Ours(_) => {}
+            Next::Read => match sender.read(
+                disk,
+                [&key, &receipt_key(&key)].map(|it| cluster.read(it)),
+                now,
+            )? {
+                Found::Ours(_) => self.has_conflict = false,
                 Found::NeedsId => {
                     disk.id = new_id(cluster);
                     sender.take_id(disk.id.clone());
                     self.has_conflict = false;
+                    cluster.count("new id");
                 }
                 Found::Conflict(_) => self.has_conflict = true,
             },
@@ -130,7 +135,9 @@ impl Device {
             Next::Wait { .. } | Next::Idle if cluster.rng.percent(5) => sender.forget_position(),
             Next::Wait { .. } => {
                 let Some(receipt) = cluster.read(&receipt_key(&key)) else { return Ok(()) };
-                self.has_conflict = sender.read_receipt(disk, &receipt, now)?.is_some();
+                if sender.read_receipt(disk, &receipt, now)?.is_some() {
+                    sender.forget_position();
+                }
             }
             Next::Idle => {}
         }

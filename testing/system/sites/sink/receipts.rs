@@ -74,6 +74,24 @@ fn no_reading_is_lost_when_another_cluster_replaces_the_old_one() {
 }
 
 #[test]
+fn a_spool_recognises_its_position_after_an_undo() {
+    let site = Site::start();
+    let _sink = site.spawn(&site.postgres.url(), &[]);
+    let run = |input: &str| {
+        let mut device = spool(&site.fleet, "a", &[]);
+        device.write(input);
+        assert_eq!(device.finish(), 0, "{}", device.log());
+    };
+    run("1\n");
+    let position = site.fleet.run_ok(&["read", "sensors/a.spool"]);
+    site.fleet.run_ok(&["delete", "sensors/a.spool"]);
+    run("2\n");
+    site.fleet.run_ok(&["write", "sensors/a.spool", position.trim()]);
+    run("3\n");
+    assert_eq!(site.postgres.query(READINGS), "3");
+}
+
+#[test]
 fn a_sink_confirms_only_lines_that_it_has_stored() {
     let site = Site::start();
     let args = ["spool", "elsewhere", "--dir", "a", "--position-key", "sensors/a.spool"];

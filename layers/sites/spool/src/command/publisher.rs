@@ -258,20 +258,22 @@ impl Publisher {
     }
 
     async fn read_position(&mut self) -> Result<(), PublishError> {
-        let value = self.read_key().await?;
+        let position = self.read_key(self.position_key.clone()).await?;
+        let receipt = match self.confirmation {
+            Confirmation::Receipt => self.read_key(receipt_key(&self.position_key)).await?,
+            Confirmation::Position => None,
+        };
         let (found, done) = self
             .with(move |sender, queue, now| {
-                Ok((sender.read_position(queue, value.as_ref(), now)?, queue.done().number))
+                Ok((sender.read(queue, [position, receipt], now)?, queue.done().number))
             })
             .await?;
         match found {
             Found::Conflict(conflict) => return Err(self.conflict(conflict)),
             Found::NeedsId => {
                 let (dir, key) = (self.shared.dir.clone(), self.identity.key.clone());
-                // Keep the old id after a failure. A full disk must not stop the publishing that frees it.
-                if let Ok(id) = self.shared.with(move |_| files::write_new_id(&dir, &key)).await {
-                    self.identity.id = id;
-                }
+                self.identity.id =
+                    self.shared.with(move |_| files::write_new_id(&dir, &key)).await?;
                 self.sender.lock().take_id(self.identity.id.clone());
             }
             Found::Ours(last) if last < done && self.confirmation == Confirmation::Position => {
@@ -290,8 +292,7 @@ impl Publisher {
         Ok(())
     }
 
-    async fn read_key(&mut self) -> Result<Option<Value>, PublishError> {
-        let key = &self.position_key;
+    async fn read_key(&mut self, key: Key) -> Result<Option<Value>, PublishError> {
         let read = async |router: &Router| {
             Client::from(router.clone()).with_timeout(self.timeout).read(key.clone()).await
         };
