@@ -39,8 +39,10 @@ pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
 }
 
 async fn wrong_method(method: Method) -> Problem {
-    let why =
-        format!("this path does not support {method}; use a method listed in the Allow header");
+    let hint = if method == Method::POST { ". To write a key, use PUT" } else { "" };
+    let why = format!(
+        "this path does not support {method}; use a method listed in the Allow header{hint}"
+    );
     Problem::new(Code::Invalid, why).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
