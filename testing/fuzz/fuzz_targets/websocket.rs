@@ -10,6 +10,7 @@ mod websocket;
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
+use quorate_transport::listen::browser::Hosts;
 
 use self::websocket::Frames;
 
@@ -29,7 +30,8 @@ fn unwrap(bytes: &[u8], piece_bytes: usize) -> (BytesMut, Option<Bytes>, bool) {
 
 fuzz_target!(|data: &[u8]| {
     let Some((cut, mut bytes)) = choose(data) else { return };
-    if let Ok(Some(upgrade)) = websocket::upgrade(bytes, cut % 2 == 0) {
+    let hosts = Hosts { names: Vec::new(), is_loopback: cut % 2 == 0, has_tls: false };
+    if let Ok(Some(upgrade)) = websocket::upgrade(bytes, &hosts) {
         let end = upgrade.response.find("\r\n\r\n");
         assert_eq!(end, Some(upgrade.response.len() - 4), "the response is only a head");
         bytes = &bytes[upgrade.request_bytes..];
