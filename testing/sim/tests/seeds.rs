@@ -28,7 +28,7 @@ fn a_loss_of_data_raises_revisions_and_observers_keep_the_old_history() {
 
 #[test]
 fn a_few_seeds_run_without_a_violation() {
-    let batch = run_seeds(Subject::Cluster, 1..121, 2, false);
+    let batch = run_seeds(Subject::Cluster, 1..161, 2, false);
     let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
     assert!(failed.is_empty(), "cargo run --release -p quorate-sim -- --seed SEED: {failed:?}");
     let figures = &batch.figures;
@@ -55,7 +55,7 @@ fn a_few_seeds_run_without_a_violation() {
     for answer in
         ["stale read at", "majority read at", "watch at", "change through", "keepalive through"]
     {
-        assert!(seen(&format!("{answer} an observer")) > 50, "{answer}: {figures}");
+        assert!(seen(&format!("{answer} an observer")) > 100, "{answer}: {figures}");
     }
     assert!(
         seen("age of an observer checked") > 30 && seen("copied by an observer") > 10,
