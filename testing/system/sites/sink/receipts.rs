@@ -133,6 +133,21 @@ fn a_cursor_with_unread_changes_is_removed_only_by_force() {
 }
 
 #[test]
+fn a_restore_takes_only_the_cursors_of_its_range() {
+    let mut fleet = Fleet::founded(1);
+    for name in ["sensors", "other"] {
+        fleet.run_ok(&["watch", "--prefix", &format!("{name}/"), "--cursor", name, "--limit", "0"]);
+    }
+    fleet.run_ok(&["write", "sensors/limit", "90"]);
+    fleet.run_ok(&["backup", "backup"]);
+    replace_cluster(&mut fleet);
+    let restored = stderr(&fleet.run(&["restore", "backup", "--prefix", "sensors/"]));
+    assert!(restored.contains("restored 1 cursor"), "{restored}");
+    let cursors = fleet.run_ok(&["cursor", "list", "--json"]);
+    assert!(cursors.lines().count() == 1 && cursors.contains("sensors"), "{cursors}");
+}
+
+#[test]
 fn a_sink_stops_quickly_during_an_outage() {
     let mut site = Site::start();
     let mut sink = site.spawn(&site.postgres.url(), &[]);
