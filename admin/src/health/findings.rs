@@ -135,7 +135,7 @@ impl Health {
                 return Some(kinds::MACHINE_DISK_EMPTY.found(what));
             }
             Some(Obstacle::Rejected) => {
-                let what = format!("{name} is running, but the connection was rejected: {why}");
+                let what = format!("a process answers at the address of {name}, but the connection was rejected: {why}");
                 return Some(kinds::MACHINE_REJECTED.found(what));
             }
             None => {}
@@ -150,8 +150,8 @@ impl Health {
         let may_go = has_leader && self.outage().is_none() && self.is_heard(node) == Some(false);
         Some(match may_go {
             true => finding.remedy(
-                "start the machine; if it is permanently lost, use `quorate machine replace` or \
-                 `quorate machine remove`; see docs/runbooks/machine-down.md",
+                "start the machine; if it is permanently lost or its certificate is revoked, use \
+                 `quorate machine replace` or `quorate machine remove`; see docs/runbooks/machine-down.md",
             ),
             false => finding,
         })

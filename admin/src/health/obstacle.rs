@@ -55,8 +55,8 @@ impl Health {
                  docs/runbooks/data-lost.md"
             }
             Obstacle::Rejected => {
-                "the machines are running, but the connections were rejected; fix the cause, such as \
-                 an expired certificate; see docs/runbooks/troubleshooting.md"
+                "processes answer at these addresses, but the connections were rejected; fix the cause, \
+                 such as an expired certificate or another program on the port; see docs/runbooks/troubleshooting.md"
             }
         })
     }

@@ -11,6 +11,7 @@ use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardI
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::Site;
+use quorate_transport::admission::limits::REQUESTS_IN_FLIGHT_MAX;
 use quorate_transport::dial::stub::{self, Context, RpcError, wrap_error};
 use quorate_transport::sync::{Mutex, essential};
 use quorate_transport::{Credentials, boxed};
@@ -26,9 +27,6 @@ use crate::error::{ADDRESSES_MAX, ConnectError, Error};
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, millis, time_left};
-
-/// The maximum number of reads and changes in flight on one connection. Further requests wait, up to their deadlines.
-pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 
 /// A connection to one cluster. All clones share the connection, which closes when the last clone is dropped.
 ///

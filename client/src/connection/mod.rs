@@ -18,6 +18,6 @@ mod routes;
 mod own_node;
 
 pub(crate) use handle::acquire;
-pub use handle::{Connection, REQUESTS_IN_FLIGHT_MAX, Stub};
+pub use handle::{Connection, Stub};
 pub use links::{Links, NodeLink, failure_of};
 pub use own_node::OwnNode;

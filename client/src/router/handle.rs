@@ -13,10 +13,10 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KvClient, Level, WhoAmI};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
+use quorate_transport::admission::account::accounts;
 use quorate_transport::admission::budget::PerKey;
 use quorate_transport::dial::stub::within;
 use quorate_transport::{Credentials, boxed};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::across_shards::AcrossShards;
@@ -33,9 +33,6 @@ use crate::shards::core::{self, Cut, Retries, Shards as _};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after};
 use crate::token::Token;
 
-/// The maximum number of reads and changes in flight on behalf of one user.
-const USER_REQUESTS_MAX: usize = 256;
-
 /// Sends requests of the wire protocol to a cluster, or to its shards. Clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Router {
@@ -49,7 +46,6 @@ pub struct Router {
 #[derive(Debug)]
 struct Shared {
     clusters: Clusters,
-    user_slots: PerKey<Option<Name>, Semaphore>,
     /// The lock queue mirrors, keyed by user and lock name.
     lock_mirrors: PerKey<(Option<Name>, Key), tokio::sync::Mutex<Mirror>>,
 }
@@ -60,7 +56,6 @@ impl Router {
     pub fn new(connection: Connection) -> Self {
         let shared = Shared {
             clusters: Clusters::new(connection.clone()),
-            user_slots: PerKey::default(),
             lock_mirrors: PerKey::default(),
         };
         Self {
@@ -101,10 +96,8 @@ impl Router {
     /// honors this only on a machine's connection. Calls to the registry keep the machine's permissions.
     #[must_use]
     pub fn on_behalf_of(&self, user: Principal) -> Self {
-        let share =
-            || self.shared.user_slots.get(user.account(), || Semaphore::new(USER_REQUESTS_MAX));
-        let slots = user.is_limited().then(share);
-        let user = Some(Arc::new(User { principal: user, slots }));
+        let account = user.is_limited().then(|| accounts().of_user(&user));
+        let user = Some(Arc::new(User { principal: user, account }));
         Self { own: Shard { user, ..self.own.clone() }, ..self.clone() }
     }
 

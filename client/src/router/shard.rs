@@ -8,8 +8,9 @@ use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::rpc::kv::{Level, Read};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
+use quorate_transport::admission::account::Account;
 use quorate_transport::dial::stub::until;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use super::options::ReadOptions;
@@ -35,8 +36,8 @@ pub(super) struct Shard {
 #[derive(Debug)]
 pub(super) struct User {
     pub(super) principal: Principal,
-    /// The user's share of the requests in flight, if that is limited.
-    pub(super) slots: Option<Arc<Semaphore>>,
+    /// `None` if the user has no limit of its own.
+    pub(super) account: Option<Arc<Account>>,
 }
 
 impl Shard {
@@ -101,8 +102,8 @@ impl Shard {
     }
 
     async fn user_slot(&self, deadline: Instant) -> Result<Option<SemaphorePermit<'_>>, Error> {
-        match self.user.as_ref().and_then(|user| user.slots.as_ref()) {
-            Some(slots) => acquire(slots, deadline).await.map(Some),
+        match self.user.as_ref().and_then(|user| user.account.as_ref()) {
+            Some(account) => acquire(&account.in_flight, deadline).await.map(Some),
             None => Ok(None),
         }
     }

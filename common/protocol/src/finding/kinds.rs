@@ -58,10 +58,10 @@ crate::kinds! {
         "start the machines that are down, check the network, or wait until they have caught up";
     MACHINE_DOWN = "machine_down", Degraded, Cluster,
         "A machine's node does not answer. That machine's own health checks fail.",
-        "start the machine, or check the network";
+        "start the machine, or check the network; a machine that stops by itself, as with a revoked certificate, logs why";
     MACHINE_REJECTED = "machine_rejected", Degraded, Cluster,
-        "A machine is running, but the connection to it was rejected.",
-        "fix the cause, such as an expired certificate or a release that is too old";
+        "A process answers at a machine's address, but the connection was rejected.",
+        "fix the cause, such as an expired certificate, a release that is too old, or another program on the port";
     MACHINE_DISK_EMPTY = "machine_disk_empty", Degraded, Cluster,
         "A registry member is running without its registry files, and no leader can send it a copy.",
         "the machine cannot join until the registry has a leader";

@@ -8,9 +8,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quorate_protocol::access::{Name, Principal};
+use tokio::sync::Semaphore;
 
 use super::budget::{Budget, Held, PerKey};
-use super::limits::{GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, limits};
+use super::limits::{GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, USER_IN_FLIGHT_MAX, limits};
 use super::owner::Source;
 
 /// The interval at which the first waiting response of an account looks for room.
@@ -38,6 +39,8 @@ pub struct Account {
     /// The calls that this process's node is running on behalf of gateways and observers. A node never cancels a call,
     /// so it can outlive the request that has caused it.
     pub running: Arc<Budget>,
+    /// The reads and changes that this process's gateways have sent to the cluster. Further requests wait.
+    pub in_flight: Semaphore,
     reserve: Arc<Budget>,
     /// The queue of the responses that wait for room.
     queue: tokio::sync::Mutex<()>,
@@ -99,6 +102,12 @@ impl Accounts {
                 Account::new(parts, reserve.part(RESERVE_BYTES), &self.limits)
             });
         }
+        self.of_user(who)
+    }
+
+    /// Returns the account of a principal, regardless of its address.
+    #[must_use]
+    pub fn of_user(&self, who: &Principal) -> Arc<Account> {
         self.all.get(Holder::Principal(who.account()), || {
             let bytes_max = if who.is_limited() { self.limits.user_bytes } else { usize::MAX };
             let parts = [(); 3].map(|()| self.clients.part(bytes_max));
@@ -121,6 +130,7 @@ impl Account {
             requests,
             responses,
             running,
+            in_flight: Semaphore::new(USER_IN_FLIGHT_MAX),
             reserve,
             queue: tokio::sync::Mutex::default(),
             logins: Arc::new(Budget::new(limits.source_logins)),

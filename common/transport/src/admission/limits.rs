@@ -36,6 +36,13 @@ pub const CONNECTION_BYTES_MAX: usize = 64 * MIB;
 /// The maximum number of calls that one user can have at a node. This is an eighth of the capacity of a node's queues.
 const USER_CALLS_MAX: usize = 8_192;
 
+/// The maximum number of reads and changes in flight on one connection to a cluster. Further requests wait, up to their
+/// deadlines.
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
+
+/// The same for the requests that the gateways send on behalf of one user.
+pub const USER_IN_FLIGHT_MAX: usize = 256;
+
 /// The number of calls that a connection to a server or a node can have in flight even if its account is exhausted.
 /// This is that port's reserve for lease renewals and health checks.
 pub const CONNECTION_CALLS_MIN: usize = 16;
@@ -63,6 +70,8 @@ pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
 pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 const _: () = {
+    // A few busy users leave room on a gateway's connection, and stay within their limit at the node.
+    assert!(16 * USER_IN_FLIGHT_MAX <= REQUESTS_IN_FLIGHT_MAX && USER_IN_FLIGHT_MAX < USER_CALLS_MAX);
     assert!(SHORT_BYTES_MAX <= GATEWAY_REQUEST_BYTES);
     // Half of the reserve is for ordinary requests, and must take several with a body.
     assert!(4 * (GATEWAY_REQUEST_BYTES + HTTP_WINDOW_BYTES) <= RESERVE_BYTES / 2);

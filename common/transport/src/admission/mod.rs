@@ -15,13 +15,10 @@
 pub mod owner;
 pub mod budget;
 pub mod turns;
-#[cfg(feature = "server")]
 mod memory;
-#[cfg(feature = "server")]
 pub mod limits;
 #[cfg(feature = "server")]
 pub mod audit;
-#[cfg(feature = "server")]
 pub mod account;
 #[cfg(feature = "server")]
 pub mod table;
