@@ -88,7 +88,7 @@
 //! | a hello | [`HELLO_BYTES`](wire::hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](wire::hello::HELLO_TIMEOUT_MS) | the connection ends |
 //! | a frame | [`FRAME_BYTES_MAX`] | an incoming frame ends the connection; an outgoing frame fails its call |
 //! | the lists in a message | a limit for each, see [`list`](quorate_protocol::list) | as for a frame |
-//! | time to receive a frame | [`FRAME_MS_MAX`](wire::connection::FRAME_MS_MAX) | the connection ends |
+//! | time to receive a frame, or 64 KiB of it | [`FRAME_MS_MAX`](wire::connection::FRAME_MS_MAX) | the connection ends |
 //! | unsent output | [`WRITE_BUFFER_BYTES`](wire::connection::WRITE_BUFFER_BYTES) and one frame | further messages wait |
 //! | time in which a peer reads nothing | [`WRITE_STALL_MS_MAX`](wire::connection::WRITE_STALL_MS_MAX) | the connection ends |
 //! | unanswered requests of a connection | [`IN_FLIGHT_MAX`] | reading stops; the dialer queues its calls, as long as their callers wait |

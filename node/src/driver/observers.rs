@@ -99,12 +99,13 @@ impl Driver {
     fn check_in(&mut self, mut report: ObserverReport) -> Result<Box<News>, Refused> {
         let identity = self.node.myself().identity.filter(|_| self.node.is_registered());
         let (cluster, node) = identity.ok_or(Refused::Behind)?;
-        let known = &mut self.observers.known;
         if !report.observer.is_observer() {
             return Err(Refused::Invalid {
                 why: format!("{} is not an observer", report.observer),
             });
         }
+        self.keep_for(report.observer);
+        let known = &mut self.observers.known;
         if known.len() >= OBSERVERS_MAX && !known.contains_key(&report.observer) {
             let silent = known.iter().filter(|(_, it)| it.waiting.is_none());
             let (&oldest, _) = silent.min_by_key(|(_, it)| it.heard_at).ok_or(Refused::Busy)?;

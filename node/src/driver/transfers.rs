@@ -28,6 +28,9 @@ const ENDED_MAX: usize = 64;
 /// A transfer is closed if its receiver requests nothing for this long.
 const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 
+/// The transport gives up on a slower link.
+const LINK_BYTES_PER_MS_MIN: u64 = 2;
+
 /// A snapshot transfer from this node to another.
 #[derive(Debug)]
 struct OutgoingTransfer {
@@ -35,6 +38,8 @@ struct OutgoingTransfer {
     snapshot: SnapshotId,
     applied: EntryId,
     used_at: Moment,
+    /// When the last page has crossed even the slowest link.
+    arrives_by: Moment,
     /// The page that was sent last, with its number.
     last: Option<(u64, Page)>,
 }
@@ -134,6 +139,14 @@ impl Driver {
         self.page(session, page)
     }
 
+    /// Keeps the transfer of an observer that has checked in, for as long as its last page may still be on its way.
+    pub(super) fn keep_for(&mut self, observer: NodeId) {
+        let session = self.transfers.sessions.values_mut().find(|it| it.node == observer);
+        if let Some(session) = session.filter(|it| self.now < it.arrives_by) {
+            session.used_at = self.now;
+        }
+    }
+
     pub(super) fn close_for(&mut self, observer: NodeId) {
         if let Some(session) = self.session_of(observer) {
             self.end_session(session);
@@ -170,7 +183,14 @@ impl Driver {
         let session = self.transfers.next_session;
         self.transfers.sessions.insert(
             session,
-            OutgoingTransfer { node: open.node, snapshot, applied, used_at: self.now, last: None },
+            OutgoingTransfer {
+                node: open.node,
+                snapshot,
+                applied,
+                used_at: self.now,
+                arrives_by: self.now,
+                last: None,
+            },
         );
         Ok(TransferOpened { session, snapshot: applied })
     }
@@ -199,6 +219,7 @@ impl Driver {
             return Err(TransferError::Damaged);
         }
         let made = Page { parts: parts.into(), is_last };
+        session.arrives_by = self.now + Millis(made.parts.len() as u64 / LINK_BYTES_PER_MS_MIN);
         session.last = Some((page, made.clone()));
         if !session.node.is_observer() {
             let event = CoordinatorEvent::CopiesFromUs { node: session.node };

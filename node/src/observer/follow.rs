@@ -29,8 +29,8 @@ const CHECK_IN_TIMEOUT: Millis = Millis(3_000);
 /// The interval at which the configured addresses are asked for the list of nodes, while the state is behind.
 const FIND_INTERVAL: Millis = Millis(500);
 
-/// The initial timeout of a call for entries or a page. The timeout doubles each time it expires, because the link may
-/// just be slow.
+/// The initial time for which a call for entries or a page waits while nothing arrives. The timeout doubles each time it
+/// expires, because the link may just be slow.
 const CALL_TIMEOUT_MIN: Millis = Millis(1_500);
 const CALL_TIMEOUT_MAX: Millis = Millis(24_000);
 

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use quorate_disk::DirectoryOwner;
@@ -351,7 +352,10 @@ impl Observer {
         let link = self.links.entry((address, is_for_client)).or_insert_with_key(|(address, _)| {
             Link::new(address, Service::Source, self.shell.config.cluster.clone())
         });
-        let answer = link.call(request, timeout.into());
+        let answer = match purpose {
+            Purpose::Follow(_) | Purpose::Copy(_) => link.download(request, timeout.into()).boxed(),
+            _ => link.call(request, timeout.into()).boxed(),
+        };
         let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call to the source", async move {
             let answer = answer.await;

@@ -71,7 +71,9 @@ pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 const _: () = {
     // A few busy users leave room on a gateway's connection, and stay within their limit at the node.
-    assert!(16 * USER_IN_FLIGHT_MAX <= REQUESTS_IN_FLIGHT_MAX && USER_IN_FLIGHT_MAX < USER_CALLS_MAX);
+    assert!(
+        16 * USER_IN_FLIGHT_MAX <= REQUESTS_IN_FLIGHT_MAX && USER_IN_FLIGHT_MAX < USER_CALLS_MAX
+    );
     assert!(SHORT_BYTES_MAX <= GATEWAY_REQUEST_BYTES);
     // Half of the reserve is for ordinary requests, and must take several with a body.
     assert!(4 * (GATEWAY_REQUEST_BYTES + HTTP_WINDOW_BYTES) <= RESERVE_BYTES / 2);

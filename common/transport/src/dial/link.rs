@@ -13,8 +13,8 @@
 //! therefore fails with [`NoListener`](ConnectError::NoListener) only if the refused dial started after the call was
 //! queued. A call never gets that error from a dial that started earlier, or by timing out during the backoff.
 //!
-//! A peer can fail without closing the connection. If a call times out and no response of any kind has arrived since it
-//! was queued, the next call dials again. Calls in flight on the old connection can still get their responses on that
+//! A peer can fail without closing the connection. If a call times out and not even part of a response has arrived since
+//! it was queued, the next call dials again. Calls in flight on the old connection can still get their responses on that
 //! connection.
 //!
 //! The peer is not trusted. A response that nobody has asked for, or that is too long for its request, ends the
@@ -159,6 +159,8 @@ struct State<Req, Resp> {
     wants_new_connection: bool,
     /// The id of the first call that was queued after the last response on this connection.
     first_unheard: u64,
+    /// The number of times that a further part of a long response has arrived.
+    parts_received: u64,
     abandoned: AbandonedConnections,
 }
 
@@ -234,6 +236,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             is_usable: false,
             wants_new_connection: false,
             first_unheard: 0,
+            parts_received: 0,
             abandoned: AbandonedConnections::default(),
         };
         let broken = Notify::new();
@@ -280,14 +283,44 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         request: Req,
         timeout: Duration,
     ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp> {
+        self.run::<false>(request, timeout)
+    }
+
+    /// Like [`call`](Self::call), but starts the timeout again if a response is arriving when it expires. A long
+    /// response can therefore cross a slow network.
+    ///
+    /// # Errors
+    /// As for `call`.
+    pub fn download(
+        &self,
+        request: Req,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp> {
+        self.run::<true>(request, timeout)
+    }
+
+    fn run<const IS_DOWNLOAD: bool>(
+        &self,
+        request: Req,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp, IS_DOWNLOAD>
+    {
         let shared = Arc::clone(&self.shared);
         async move {
             let timeout = timeout.min(TIMEOUT_MAX);
-            let deadline = Instant::now() + timeout;
-            let (caller, answer) = oneshot::channel();
+            let mut deadline = Instant::now() + timeout;
+            let (caller, mut answer) = oneshot::channel();
             let method = method_of(&request);
             let call = shared.enqueue(QueuedCall { request, deadline, caller });
-            match timeout_at(deadline, answer).await {
+            let answer = loop {
+                let parts = || IS_DOWNLOAD.then(|| shared.state().parts_received);
+                let before = parts();
+                match timeout_at(deadline, &mut answer).await {
+                    Err(_) if parts() > before => deadline = Instant::now() + timeout,
+                    answer => break answer,
+                }
+            };
+            match answer {
                 // Reject a response to a different method, because a generated client would panic on it.
                 Ok(Ok(Ok(response))) if method_of(&response) != method => {
                     let why = "the response belongs to a different call; check that both ends run \
@@ -504,6 +537,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), FrameError>> {
         let before = self.received;
+        let buffered = self.connection.input().len();
         // Read responses first, because they free capacity for requests.
         while let Poll::Ready(frame) =
             self.connection.poll_frame(cx, |bytes| self.in_flight.length_max(bytes))?
@@ -516,7 +550,9 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         }
         if let Some(shared) = link.upgrade() {
             let mut state = shared.state();
-            if self.received > before {
+            let has_grown = self.connection.input().len() > buffered;
+            state.parts_received += u64::from(has_grown);
+            if self.received > before || has_grown {
                 state.first_unheard = state.next_id;
                 state.is_usable = true;
             }

@@ -42,7 +42,8 @@ pub const BUFFER_KEPT_BYTES: usize = 1 << 20;
 /// The connection ends if the peer reads nothing for this long while output is waiting.
 pub const WRITE_STALL_MS_MAX: u64 = 30_000;
 
-/// The connection ends if a frame takes longer than this to arrive. Slow senders would tie up memory.
+/// The connection ends if a frame, or the next [`READ_CHUNK_BYTES`] of a long frame, takes longer than this to arrive.
+/// Slow senders would tie up memory.
 pub const FRAME_MS_MAX: u64 = 30_000;
 
 /// TCP keepalive: the idle time before the first probe, the interval, and how many probes may stay unanswered.
@@ -227,8 +228,14 @@ impl<In: Wire, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
                 self.pause_reading();
                 return Poll::Pending;
             }
+            let chunks = self.input.len() / READ_CHUNK_BYTES;
             let error = match self.poll_fill(cx, end - self.input.len()) {
-                Poll::Ready(Ok(true)) => continue,
+                Poll::Ready(Ok(true)) => {
+                    if self.input.len() / READ_CHUNK_BYTES > chunks {
+                        self.frame_timeout = None;
+                    }
+                    continue;
+                }
                 Poll::Ready(Ok(false)) if self.input.is_empty() => break,
                 Poll::Ready(Ok(false)) => {
                     FrameError("the connection closed in the middle of a frame".to_owned())
@@ -238,8 +245,8 @@ impl<In: Wire, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
                 Poll::Pending => {
                     ready!(poll_timeout(&mut self.frame_timeout, FRAME_MS_MAX, cx));
                     FrameError(format!(
-                        "a frame did not arrive completely within {FRAME_MS_MAX} ms; the network \
-                         is too slow or stalled"
+                        "a frame made too little progress within {FRAME_MS_MAX} ms; the network is \
+                         too slow or stalled"
                     ))
                 }
             };
@@ -436,9 +443,28 @@ mod tests {
             panic!("the whole frame was waited for");
         });
         let error = connection.next().await.unwrap().unwrap_err();
-        assert!(error.to_string().contains("did not arrive completely"), "{error}");
+        assert!(error.to_string().contains("too little progress"), "{error}");
         drop(connection);
         trickle.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_frame_that_makes_progress_has_no_time_limit() {
+        let (mut peer, stream) = duplex(READ_CHUNK_BYTES);
+        let mut connection = connection(stream);
+        let sending = async {
+            peer.write_u32_le(4 * READ_CHUNK_BYTES as u32).await.unwrap();
+            for _ in 0..4 {
+                tokio::time::sleep(Duration::from_millis(FRAME_MS_MAX / 2 + 1)).await;
+                peer.write_all(&[0; READ_CHUNK_BYTES]).await.unwrap();
+            }
+        };
+        let receiving = async {
+            let frame =
+                std::future::poll_fn(|cx| connection.poll_frame(cx, |_| Ok(FRAME_BYTES_MAX)));
+            frame.await.unwrap().unwrap();
+        };
+        tokio::join!(sending, receiving);
     }
 
     #[tokio::test(start_paused = true)]

@@ -92,3 +92,38 @@ async fn one_late_response_is_skipped_and_an_unrequested_one_ends_the_connection
     let error = third.await.unwrap().unwrap_err().to_string();
     assert!(error.contains("not a response to any request"), "{error}");
 }
+
+#[tokio::test]
+async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const CHUNKS: usize = 30;
+    const CHUNK_BYTES: usize = 8 << 10;
+
+    let cluster = KnownCluster::new(ClusterId(1));
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+    let source = listener.local_address().unwrap();
+    let slow = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let link =
+        Link::<Bytes, Bytes>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
+    tokio::spawn(async move {
+        let (mut from_link, mut to_link) = slow.accept().await.unwrap().0.into_split();
+        let (mut from, mut to) = tokio::net::TcpStream::connect(source).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_link, &mut to).await });
+        let mut chunk = [0; CHUNK_BYTES];
+        while let Ok(read @ 1..) = from.read(&mut chunk).await {
+            to_link.write_all(&chunk[..read]).await.unwrap();
+            sleep(TIMEOUT / 20).await;
+        }
+    });
+    let body = Bytes::from(vec![7; CHUNKS * CHUNK_BYTES]);
+    let download = tokio::spawn(link.download(Bytes::new(), TIMEOUT));
+    let mut acceptor = listener.accept().await.unwrap().into_connection::<Bytes, Bytes>();
+    acceptor.next().await.unwrap().unwrap();
+    acceptor.send(Reply::Done { id: 0, body: body.clone() }).await.unwrap();
+    // A call that times out behind the download does not make the link give up the connection.
+    assert!(link.call(Bytes::new(), TIMEOUT / 2).await.is_err());
+    assert_eq!(download.await.unwrap(), Ok(body));
+    assert_eq!(link.abandoned_connections().dead, 0);
+}
