@@ -72,15 +72,7 @@ async fn resolve(
     })?);
     let mut cut = Vec::new();
     for part in ShardListing::all(client, range.clone(), options).await? {
-        let revision = match part.revision_at(time, options).await {
-            Err(Error::Failed(CommandError::Compacted { .. })) => {
-                return Err(too_old(&part, time, options).await);
-            }
-            found => found?,
-        };
-        if client.is_sharded() {
-            check_not_moved(&part, revision, time, options).await?;
-        }
+        let revision = revision_of(&part, time, client.is_sharded(), options).await?;
         cut.push((part.range, part.shard, revision));
     }
     let [(_, _, revision)] = cut[..] else { return Ok(Past::Cut(Cut(cut))) };
@@ -88,6 +80,25 @@ async fn resolve(
         print_message(&format!("warning: nothing had been written yet at {}", local(time)));
     }
     Ok(Past::Revision(Some(revision)))
+}
+
+/// Returns the revision at which a part can be read as of `time`.
+pub(super) async fn revision_of(
+    part: &ShardListing,
+    time: Timestamp,
+    is_sharded: bool,
+    options: ReadOptions,
+) -> Result<Revision, Failure> {
+    let revision = match part.revision_at(time, options).await {
+        Err(Error::Failed(CommandError::Compacted { .. })) => {
+            return Err(too_old(part, time, options).await);
+        }
+        found => found?,
+    };
+    if is_sharded {
+        check_not_moved(part, revision, time, options).await?;
+    }
+    Ok(revision)
 }
 
 /// Fails if a shard has received its part of the range only after `revision`.

@@ -8,7 +8,7 @@ use quorate_cli_common::output::{CommandOutput, escaped, print_message};
 use quorate_client::router::command::{
     CommandError, Compare, Item, KeyChange, Lifetime, Put, Range, Txn,
 };
-use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardListing};
+use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardId, ShardListing};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_protocol::metrics::now_ms;
@@ -16,7 +16,7 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
-use super::at;
+use super::at::{self, Past};
 use super::diff::{Diff, Edit, approve, fits};
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
@@ -32,9 +32,13 @@ struct Difference {
 
 type Differences = BTreeMap<Key, Difference>;
 
+/// The revision to which each shard's keys go back.
+type Targets = BTreeMap<ShardId, Revision>;
+
 #[derive(Serialize)]
 struct UndoneJson {
-    to: u64,
+    /// `None` if the keys span shards.
+    to: Option<u64>,
     changed: usize,
     skipped: usize,
 }
@@ -51,32 +55,39 @@ pub(super) async fn undo(
     };
     let name = args.key.clone().or(args.prefix.clone()).unwrap_or_default();
     let options = ReadOptions::default().timeout(request.timeout);
-    let to = at::revision(client, args.to, &range, options).await?;
+    let past = at::moment(client, args.to, &range, options).await?;
     let parts = ShardListing::all(client, range.clone(), options).await?;
-    let [part] = &parts[..] else { return Err(one_revision(&range).into()) };
-    let to = match to {
-        Some(to) if to > part.revision => {
+    let targets = match (past, &parts[..]) {
+        (Past::Revision(None), _) => before_last_change(&parts, &name, options).await?,
+        (Past::Revision(Some(to)), [part]) if to > part.revision => {
             return Err(Error::Failed(CommandError::Future { newest: part.revision }).into());
         }
-        Some(to) if to <= Revision(1) => {
+        (Past::Revision(Some(to)), [_]) if to <= Revision(1) => {
             return Err(Failure::refused(
                 "nothing was changed: the store was empty at that point; choose a later time or \
                  revision, or use `delete`",
             ));
         }
-        Some(to) => to,
-        None => before_last_change(part, &name).await?,
+        (Past::Revision(Some(to)), [part]) => Targets::from([(part.shard, to)]),
+        (Past::Revision(Some(_)), _) => return Err(one_revision(&range).into()),
+        (Past::Cut(cut), _) => cut.0.into_iter().map(|(_, shard, to)| (shard, to)).collect(),
     };
-    let mut differences = differences_since(part, to).await?;
+    let mut differences = Differences::new();
+    for part in &parts {
+        if let Some(to) = targets.get(&part.shard) {
+            differences.extend(differences_since(part, *to).await?);
+        }
+    }
+    let (to, point) = describe(&targets, parts.len());
     if differences.is_empty() {
-        let why = format!("nothing to undo: {name} is the same as at revision {to}");
+        let why = format!("nothing to undo: {name} is the same as at {point}");
         print_message(&why);
-        return Ok(CommandOutput::done(why, UndoneJson { to: to.0, changed: 0, skipped: 0 }));
+        return Ok(CommandOutput::done(why, UndoneJson { to, changed: 0, skipped: 0 }));
     }
     let skipped = skip_temporary(client, &mut differences, &range, request.timeout).await?;
     if differences.is_empty() {
         return Err(Failure::refused(format!(
-            "nothing was changed: only temporary keys differ from revision {to}; use --to to go \
+            "nothing was changed: only temporary keys differ from {point}; use --to to go \
              further back"
         )));
     }
@@ -84,9 +95,10 @@ pub(super) async fn undo(
     let keys = counted(changed, "key");
     let diff = reverting(differences);
     let mut compares = fence(&args.holding)?;
-    compares.push(Compare::unchanged(part.range.clone(), part.revision));
+    compares.extend(parts.iter().map(|part| Compare::unchanged(part.range.clone(), part.revision)));
     let txn = Txn { compares, ..Txn::of(diff.operations()) };
     if !fits(&txn) {
+        let to = to.map_or("TIME".to_owned(), |to| to.to_string());
         return Err(Failure::refused(format!(
             "the changes to {keys} are too large for one transaction. Undo one longer prefix at a time, or \
              save the old keys with `export FILE --prefix PREFIX --at {to}` and load them with `import \
@@ -95,11 +107,11 @@ pub(super) async fn undo(
     }
     diff.print(request.format())?;
     if args.dry_run {
-        print_message(&format!("would revert {keys} to revision {to}"));
-        let json = UndoneJson { to: to.0, changed: 0, skipped };
+        print_message(&format!("would revert {keys} to {point}"));
+        let json = UndoneJson { to, changed: 0, skipped };
         return Ok(CommandOutput::done("nothing was changed", json));
     }
-    approve(args.yes, may_ask, &format!("Revert {keys} to revision {to}?"))?;
+    approve(args.yes, may_ask, &format!("Revert {keys} to {point}?"))?;
     let committed = super::shards::commit(client, txn, request.timeout).await?;
     if !committed.result.succeeded {
         let or_lock = args.holding.holding.as_ref().map(|_| format!("{LOCK_LOST}, or "));
@@ -109,7 +121,7 @@ pub(super) async fn undo(
             format!("{start}{name} was changed in the meantime"),
         ));
     }
-    Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed, skipped }))
+    Ok(reply_to(&committed, "undone", UndoneJson { to, changed, skipped }))
 }
 
 impl Difference {
@@ -127,6 +139,8 @@ impl Difference {
 struct LastChange {
     revision: Revision,
     time: Timestamp,
+    /// The time of the change before this one.
+    previous: Option<Timestamp>,
     keys: usize,
     /// The first revision of the command that probably made this change. An import spans many revisions.
     series_from: Revision,
@@ -139,21 +153,81 @@ impl LastChange {
             Some(last) if last.revision == revision => Self { keys: last.keys + 1, ..last },
             _ => {
                 let series_from = last.filter(is_batch).map_or(revision, |it| it.series_from);
-                Self { revision, time, keys: 1, series_from }
+                Self { revision, time, previous: last.map(|it| it.time), keys: 1, series_from }
             }
         }
     }
 }
 
-/// Returns the revision just before the latest change that can be undone.
-async fn before_last_change(part: &ShardListing, name: &str) -> Result<Revision, Failure> {
+/// Returns the revision of keys that are in one part, and the words for the targets.
+fn describe(targets: &Targets, parts: usize) -> (Option<u64>, String) {
+    let one = targets.values().next().filter(|_| parts == 1);
+    let each: Vec<_> =
+        targets.iter().map(|(shard, to)| format!("revision {to} of {shard}")).collect();
+    (one.map(|to| to.0), one.map_or(each.join(" and "), |to| format!("revision {to}")))
+}
+
+/// Returns the revisions just before the latest change that can be undone.
+///
+/// The history does not link the parts of a cross-shard transaction. The last changes of several shards are therefore
+/// reverted together if they were made at about the same time, and only if no other change is close to them.
+async fn before_last_change(
+    parts: &[ShardListing],
+    name: &str,
+    options: ReadOptions,
+) -> Result<Targets, Failure> {
+    let mut all = Vec::new();
+    for part in parts {
+        all.extend(last_change(part).await?.map(|change| (part.shard, change)));
+    }
+    all.sort_by_key(|(_, change)| change.revision);
+    let why = || format!("nothing to undo: the history contains no change to {name}");
+    let newest = all.iter().map(|(_, change)| change.time).max();
+    let newest = newest.ok_or_else(|| Failure::new(Code::Missing, why()))?;
+    let mut last = BTreeMap::from_iter(all.iter().copied());
+    last.retain(|_, change| newest.since(change.time).0 <= SERIES_GAP_MS);
+    let first = last.values().map(|change| change.time).fold(newest, Timestamp::min);
+    let quiet_from = Timestamp(first.0.saturating_sub(SERIES_GAP_MS));
+    // A key that has moved since has left its changes behind.
+    for part in parts.iter().filter(|_| parts.len() > 1) {
+        at::revision_of(part, quiet_from, true, options).await?;
+    }
+    let latest_other = |(shard, change): &(ShardId, LastChange)| {
+        let is_reverted = last.get(shard).is_some_and(|it| it.revision == change.revision);
+        if is_reverted { change.previous } else { Some(change.time) }
+    };
+    if last.len() > 1 && all.iter().filter_map(latest_other).any(|time| time >= quiet_from) {
+        return Err(Failure::refused(format!(
+            "nothing was changed: several changes to {name} in different shards followed each other \
+             closely, so the last one cannot be told from the others; add --to TIME"
+        )));
+    }
+    if last.len() > 1 {
+        print_message(&format!(
+            "warning: this reverts the last change in each of {} shards, because they were made at \
+             about the same time; to revert less, undo a longer prefix",
+            last.len()
+        ));
+    }
+    if let Some(change) = last.values().find(|it| it.series_from < it.revision) {
+        let to =
+            if parts.len() == 1 { (change.series_from.0 - 1).to_string() } else { "TIME".into() };
+        print_message(&format!(
+            "warning: this reverts only the last of several changes made in quick succession, for \
+             example by an import or `delete --batches`; to revert them all, add --to {to}"
+        ));
+    }
+    Ok(last.into_iter().map(|(shard, it)| (shard, Revision(it.revision.0 - 1))).collect())
+}
+
+async fn last_change(part: &ShardListing) -> Result<Option<LastChange>, Error> {
     let from = |after| Changes::new(&part.client, part.range.clone(), after).with_previous();
     // Revision 1 is the empty state, so there are no changes before it.
     let mut changes = from(Revision(1));
     let mut last = None;
     loop {
         match changes.next_until(part.revision).await {
-            Ok(None) => break,
+            Ok(None) => return Ok(last),
             Ok(Some(batch)) => {
                 for KeyChange { revision, time, previous: old, item: now, .. } in batch {
                     if !(Difference { old, now }).is_empty() {
@@ -162,20 +236,9 @@ async fn before_last_change(part: &ShardListing, name: &str) -> Result<Revision,
                 }
             }
             Err(Error::Compacted { oldest }) => (changes, last) = (from(oldest), None),
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
     }
-    let why = || format!("nothing to undo: the history contains no change to {name}");
-    let LastChange { revision, series_from, .. } =
-        last.ok_or_else(|| Failure::new(Code::Missing, why()))?;
-    if series_from < revision {
-        print_message(&format!(
-            "warning: this reverts only the last of several changes made in quick succession, for \
-             example by an import or `delete --batches`; to revert them all, add --to {}",
-            series_from.0 - 1
-        ));
-    }
-    Ok(Revision(revision.0 - 1))
 }
 
 async fn differences_since(part: &ShardListing, to: Revision) -> Result<Differences, Error> {
