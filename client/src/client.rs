@@ -383,8 +383,8 @@ impl Client {
     }
 
     /// Acquires a cursor: a watch whose position is stored in the cluster, so that it can resume where it stopped, on
-    /// any machine. A new cursor starts at the current revision. This method waits while another reader holds the
-    /// cursor. If this process dies, the next reader waits for `ttl`.
+    /// any machine. A new cursor starts at the current revision: see [`CursorReader::is_new`]. This method waits while
+    /// another reader holds the cursor. If this process dies, the next reader waits for `ttl`.
     ///
     /// # Errors
     /// Fails if the name is invalid, the cursor exists for different keys, or there are too many cursors. Also fails

@@ -12,6 +12,7 @@ use quorate_protocol::command::{
     CommandError, CursorError, CursorName, KeyChange, Operation, Range, SetCursor,
 };
 use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::Level;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::data::Change;
@@ -44,6 +45,7 @@ pub struct CursorReader {
     fetched: VecDeque<KeyChange>,
     progress: ReaderProgress,
     moved_at: Instant,
+    is_new: bool,
 }
 
 /// The result of [`CursorReader::next`].
@@ -104,6 +106,7 @@ impl CursorReader {
         from: Option<Revision>,
     ) -> Result<Option<Self>, Error> {
         let lease = Lease::grant(requester, ttl, |_| Some(range.first().clone())).await?;
+        let is_new = from.is_none() && !exists(requester, name, range).await?;
         let name = name.clone();
         let range = range.clone();
         let holder = lease.id();
@@ -119,6 +122,7 @@ impl CursorReader {
                 fetched: VecDeque::new(),
                 progress: ReaderProgress::at(at),
                 moved_at: Instant::now(),
+                is_new,
             })),
             Err(error) => {
                 // If this fails, the lease expires by itself.
@@ -129,6 +133,13 @@ impl CursorReader {
                 }
             }
         }
+    }
+
+    /// Returns whether the cursor did not exist, so that this reader gets no earlier changes. If the program has run
+    /// before, its cursor was removed or was lost in a recovery, and it must read the keys again.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Also delivers the events published in the range. By default, the cursor skips them.
@@ -310,6 +321,12 @@ impl CursorReader {
             to: Some(to),
         }))
     }
+}
+
+async fn exists(requester: &Requester, name: &CursorName, range: &Range) -> Result<bool, Error> {
+    let owner = requester.router.known_owner(range.first())?;
+    let all = Cursors::new(&owner).list_at(Level::Linearizable, requester.timeout).await?;
+    Ok(all.iter().any(|it| it.cursor.name == *name))
 }
 
 /// Waits until a cursor seems to be free. Only reads, so that waiting adds nothing to the log.

@@ -69,6 +69,12 @@ pub(crate) async fn watch(
             reader = acquiring => reader.map_err(cannot_acquire)?,
             _ = watcher.signals.next() => return Ok(()),
         };
+        if reader.is_new() {
+            print_message(&format!(
+                "created the cursor {name}, which gets only later changes; if it existed before, it \
+                 was removed or lost, so reread the keys"
+            ));
+        }
         if args.events {
             reader = reader.with_events();
         }

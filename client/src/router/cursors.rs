@@ -25,7 +25,16 @@ impl<'a> Cursors<'a> {
 
     /// Lists the cursors that the user is allowed to change. The list comes from one node and can be slightly stale.
     pub async fn list(self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
-        let found = self.0.calls(Level::Stale).cursors(within(timeout), self.0.acts_for()).await?;
+        self.list_at(Level::Stale, timeout).await
+    }
+
+    /// Asks the node that would answer a read at this level.
+    pub(crate) async fn list_at(
+        self,
+        level: Level,
+        timeout: Duration,
+    ) -> Result<Vec<CursorInfo>, Error> {
+        let found = self.0.calls(level).cursors(within(timeout), self.0.acts_for()).await?;
         Ok(found.map_err(Error::Refused)?.0)
     }
 

@@ -54,10 +54,8 @@ impl Router {
     /// A router over a connection.
     #[must_use]
     pub fn new(connection: Connection) -> Self {
-        let shared = Shared {
-            clusters: Clusters::new(connection.clone()),
-            lock_mirrors: PerKey::default(),
-        };
+        let shared =
+            Shared { clusters: Clusters::new(connection.clone()), lock_mirrors: PerKey::default() };
         Self {
             own: Shard { connection, user: None, via: None },
             shared: Arc::new(shared),

@@ -117,6 +117,12 @@ fn a_reader_does_not_recreate_a_cursor_that_has_disappeared() {
     rule.signal(Signal::CONT);
     wait_for(&fleet, "rule.log", "changes may have been missed");
     assert_eq!(rule.wait_ended().code(), Some(3));
+
+    let says_so = || {
+        let watched = fleet.run(&["watch", "e/", "--cursor", "again", "--limit", "0"]);
+        stderr(&watched).contains("created the cursor again")
+    };
+    assert_eq!([says_so(), says_so()], [true, false]);
 }
 
 #[test]
