@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::args::Measure;
-use super::measure::{self, Size};
+use super::measure::{self, Load, Size};
 use super::shards::{Report, ShardReports, Shards};
 use super::{moves, ranges};
 use quorate_cli_common::args::Format;
@@ -112,18 +112,35 @@ fn show(steps: &[PlannedMove]) -> String {
     table(&lines)
 }
 
-async fn weigh(shards: &Shards, survey: &ShardReports, by: Measure) -> BTreeMap<ShardId, u64> {
+async fn weigh(
+    shards: &Shards,
+    survey: &ShardReports,
+    by: Measure,
+) -> Result<BTreeMap<ShardId, u64>, Failure> {
     if by == Measure::Size {
         // Count only the keys: every shard also stores the users, which do not move.
         let bytes = |it: &Report| if it.node.keys == 0 { 0 } else { it.node.memory.keys };
-        return survey.reports.iter().map(|(id, report)| (*id, bytes(report))).collect();
+        return Ok(survey.reports.iter().map(|(id, report)| (*id, bytes(report))).collect());
     }
     let serving = || shards.iter().filter(|it| survey.reports.contains_key(&it.id));
     let loads = join_all(serving().map(|shard| measure::load(shard, LOAD_WINDOW))).await;
-    let loads = loads.into_iter().map(|load| load.map_or(0, |it| it.reads + it.writes));
-    let loads: BTreeMap<_, _> = serving().map(|shard| shard.id).zip(loads).collect();
-    let is_idle = loads.values().sum::<u64>() < LOAD_MIN * loads.len() as u64;
-    if is_idle { BTreeMap::new() } else { loads }
+    weights_of(serving().map(|shard| shard.id).zip(loads))
+}
+
+/// Returns no weights if the shards are idle.
+fn weights_of(
+    loads: impl Iterator<Item = (ShardId, Option<Load>)>,
+) -> Result<BTreeMap<ShardId, u64>, Failure> {
+    let mut weights = BTreeMap::new();
+    for (id, load) in loads {
+        let load = load.ok_or_else(|| {
+            Failure::unavailable(format!("cannot read the metrics of {id}, so its load is unknown"))
+                .hint("see `quorate status`, or balance by size")
+        })?;
+        weights.insert(id, load.reads + load.writes);
+    }
+    let is_idle = weights.values().sum::<u64>() < LOAD_MIN * weights.len() as u64;
+    Ok(if is_idle { BTreeMap::new() } else { weights })
 }
 
 async fn plan(
@@ -131,7 +148,7 @@ async fn plan(
     survey: &ShardReports,
     by: Measure,
 ) -> Result<Vec<PlannedMove>, Failure> {
-    let weights = weigh(shards, survey, by).await;
+    let weights = weigh(shards, survey, by).await?;
     let owned = survey.reports.iter().map(|(id, it)| (*id, it.status.owned.clone().into()));
     let mut unplanned: BTreeMap<ShardId, VecDeque<Range>> = owned.collect();
     let mut steps: Vec<PlannedMove> = Vec::new();
@@ -258,6 +275,13 @@ impl Search {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shard_whose_load_is_unknown_is_not_taken_for_an_idle_one() {
+        let busy = (ShardId(1), Some(Load { reads: 900, writes: 100 }));
+        assert!(weights_of([busy, (ShardId(2), None)].into_iter()).is_err());
+        assert!(weights_of([busy, (ShardId(2), Some(Load::default()))].into_iter()).is_ok());
+    }
 
     #[test]
     fn heavy_shards_give_to_light_ones_until_all_are_near_the_mean() {

@@ -108,14 +108,14 @@ pub(super) async fn count(reader: &Router, ranges: &[Range]) -> u64 {
     keys
 }
 
-/// Measures a shard's load over `window`. Returns `None` if no node responds.
+/// Measures a shard's load over `window`. Returns `None` unless all running nodes show their metrics.
 pub(super) async fn load(shard: &Shard, window: Duration) -> Option<Load> {
     let nodes = Operator::new(&shard.client).status(STATUS_TIMEOUT).await.nodes;
     let answering = nodes.iter().filter(|node| node.status.is_ok());
     let loads = join_all(answering.map(|it| node_load(&shard.client, &it.address, window))).await;
     let add =
         |sum: Load, it: Load| Load { reads: sum.reads + it.reads, writes: sum.writes + it.writes };
-    loads.into_iter().flatten().reduce(add)
+    loads.into_iter().collect::<Option<Vec<_>>>()?.into_iter().reduce(add)
 }
 
 async fn node_load(client: &Router, address: &str, window: Duration) -> Option<Load> {
