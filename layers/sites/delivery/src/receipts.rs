@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::command::{
-    Compare, Delete, KeyChange, Operation, Range, Relation, Target, Txn,
+    Compare, Delete, KeyChange, Lifetime, Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_protocol::record::Key;
+use quorate_protocol::time::Millis;
 
 use crate::position::{POSITION_SUFFIX, Position};
 
 /// The prefix of all receipts.
 pub const RECEIPTS_PREFIX: &str = "receipts/";
+
+/// A receipt expires, so that none stays if its delete is lost. A spool that misses it publishes its lines again.
+const RECEIPT_TTL: Millis = Millis(3_600_000);
 
 /// The maximum number of receipts that one transaction deletes.
 const DELETES_MAX: usize = 500;
@@ -72,7 +76,9 @@ fn raise(key: Key, position: &Position) -> Txn {
     };
     let [low, high] = position.bounds_of_later();
     let compares = vec![compare(Relation::Greater, low), compare(Relation::Less, high)];
-    Txn { compares, then: Vec::new(), otherwise: Txn::put(key, position.to_string()).then }
+    let put =
+        Put { lifetime: Lifetime::Ttl(RECEIPT_TTL), ..Put::of(key, position.to_string().into()) };
+    Txn { compares, then: Vec::new(), otherwise: vec![Operation::Put(put)] }
 }
 
 #[cfg(test)]
@@ -103,6 +109,14 @@ mod tests {
             KeyChange { revision, time, user: None, key, item, previous: None, is_event: false }
         };
         (0..keys).map(change).collect()
+    }
+
+    #[test]
+    fn a_receipt_expires() {
+        let [txn] = &receipts_for(&revision(1, Some("aL1C00000000E0")))[..] else { panic!() };
+        assert!(
+            matches!(&txn.otherwise[..], [Operation::Put(put)] if put.lifetime.ttl().is_some())
+        );
     }
 
     #[test]
