@@ -77,7 +77,7 @@ fn publish(address: &str) -> TcpStream {
 }
 
 #[test]
-fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
+fn etcd_serves_its_own_shard_and_mqtt_only_the_first() {
     let [etcd, mqtt] = [(); 2].map(|()| free_pairs::<2>().map(|port| format!("127.0.0.1:{port}")));
     let cluster = Cluster::apart_with(2, |shard| {
         let at = shard as usize - 1;
@@ -87,14 +87,17 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
     cluster.move_prefix("b/", 2);
     cluster.move_prefix("mqtt/", 2);
 
-    let _refused = publish(&mqtt[0]);
+    let _refused = [publish(&mqtt[0]), publish(&mqtt[1])];
+    wait_until("the gateways say why they refuse", || {
+        cluster.fleet(1).log(0).contains("shard move 1 --prefix mqtt/")
+            && cluster.fleet(2).log(0).contains("connect them to the machines of shard 1")
+    });
+    cluster.move_prefix("mqtt/", 1);
     let mut answers = [0; 8];
-    publish(&mqtt[1]).read_exact(&mut answers).unwrap();
+    publish(&mqtt[0]).read_exact(&mut answers).unwrap();
     assert_eq!(answers, *b"\x20\x02\0\0\x40\x02\0\x01");
     assert_eq!(ok(&cluster, "read mqtt/t"), "v\n");
-    wait_until("the first gateway says why it refuses", || {
-        cluster.fleet(1).log(0).contains("the key 'mqtt/' belongs to shard 2")
-    });
+    fails(&cluster, &["shard", "move", "2", "--prefix", "mqtt/"], 3, "quorate.mqtt");
 
     let etcdctl = |shard: usize, line: &str| {
         let mut command = Command::new("etcdctl");

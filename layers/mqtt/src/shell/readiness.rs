@@ -27,7 +27,7 @@ pub(super) struct Readiness(Arc<Mutex<BrokerState>>);
 
 #[derive(Debug, Default)]
 enum BrokerState {
-    /// No broker has run yet, or another shard owns the broker's keys. The machine is ready without a broker.
+    /// No broker has run yet, or this shard cannot run one. The machine is ready without a broker.
     #[default]
     Unused,
     Running {

@@ -7,7 +7,7 @@ use quorate_client::router::command::{Get, Operation, Range, Txn, WatchPosition,
 use quorate_client::router::{Level, Listing, Polled, ReadOptions, poll};
 use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
 use quorate_transport::listen::own_node::Standing;
 use rmqtt_codec::v5::DisconnectReasonCode;
@@ -142,23 +142,28 @@ async fn has_key(gateway: &Gateway, range: Range) -> bool {
     found.is_ok_and(|found| found.result.item().is_some())
 }
 
-/// Waits until this shard owns all keys under `mqtt_prefix`. A broker cannot span shards, because it relies on a single
-/// order of revisions. Devices are refused during the wait.
+/// Waits until this is the first shard, and it owns all keys under `mqtt_prefix`. A broker cannot span shards, because it
+/// relies on a single order of revisions. Its sessions cannot move, and only the first shard is never removed. Devices
+/// are refused during the wait.
 async fn wait_for_prefix(gateway: &Gateway) {
     let mut log_at = Instant::now();
-    while gateway.node.with_standing(|it| it.shard.is_some()) {
-        let prefix = gateway.node.with_standing(|it| it.settings.mqtt_prefix.clone());
-        let get = Get { limit: Some(0), ..Get::of(Range::prefix(&prefix.as_str().into())) };
-        let options = ReadOptions::default().level(Level::Stale).timeout(LOOK_INTERVAL);
-        let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
-        let Err(Error::Failed(why)) = found else { return };
+    while let Some(shard) = gateway.node.with_standing(|it| it.shard) {
+        let why = if shard == ShardId::FIRST {
+            let prefix = gateway.node.with_standing(|it| it.settings.mqtt_prefix.clone());
+            let get = Get { limit: Some(0), ..Get::of(Range::prefix(&prefix.as_str().into())) };
+            let options = ReadOptions::default().level(Level::Stale).timeout(LOOK_INTERVAL);
+            let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
+            let Err(Error::Failed(why)) = found else { return };
+            format!(
+                "{why}. The first shard needs all keys under {prefix}: run `quorate shard move 1 --prefix {prefix}`"
+            )
+        } else {
+            format!("this is {shard}; connect them to the machines of shard 1")
+        };
         gateway.readiness().set_unused();
         if Instant::now() >= log_at {
             log_at = Instant::now() + ELSEWHERE_LOG_INTERVAL;
-            tracing::error!(
-                "refusing MQTT clients: a gateway serves only its own shard, and {why}. Connect \
-                 them to the shard that owns {prefix}, or give this shard another mqtt_prefix"
-            );
+            tracing::error!("refusing MQTT clients: {why}");
         }
         sleep(PAUSE).await;
     }
