@@ -3,14 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_client::Error;
 use quorate_client::router::command::{Range, ShardError};
 use quorate_client::router::{Level, Router, ShardId};
+use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
+use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
 use quorate_transport::dial::stub::within;
 
-use crate::{AdminError, Operator};
+use crate::{AdminError, Operator, OperatorError, Progress};
+
+/// The time that a shard has to take the settings. It outlasts an election among its servers.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a client for each shard, or a single client if the cluster is not sharded.
 pub async fn each(
@@ -32,6 +38,64 @@ pub fn failed_in<E: Into<AdminError>>(shard: Option<ShardId>) -> impl Fn(E) -> A
         }
         None => error.into(),
     }
+}
+
+/// Changes a setting of a cluster, or of all its shards, and returns the resulting settings.
+pub async fn set_setting(
+    client: &Router,
+    (name, value): (&str, &str),
+    timeout: Duration,
+    progress: &dyn Progress,
+) -> Result<Settings, AdminError> {
+    let own = Operator::new(client).settings(timeout).await?;
+    let first = if own.is_copy() {
+        client.shard_status(timeout).await?;
+        client.shard(ShardId::FIRST)?
+    } else {
+        client.clone()
+    };
+    let settings = Operator::new(&first).set_setting(name, value, timeout).await?;
+    if settings.shard.is_none() {
+        return Ok(settings);
+    }
+    // The first shard copies the settings by itself. Doing it here too makes them effective when this call returns.
+    let shards = client.shards(COPY_TIMEOUT).await.unwrap_or_default();
+    let others = shards.iter().filter(|(id, _)| *id != ShardId::FIRST);
+    let copies = others.map(async |(id, shard)| (id, copy_settings(&settings, shard).await));
+    for (id, copied) in join_all(copies).await {
+        if let Err(why) = copied {
+            progress.message(&format!(
+                "warning: {id} does not have this setting yet, and the first shard keeps sending it: {why}"
+            ));
+        }
+    }
+    Ok(settings)
+}
+
+/// Gives the settings of the first shard to the others. This needs only their servers, so it also reaches a shard that is
+/// unavailable because of a setting. A suspended first shard may have lost settings, and takes them instead.
+pub async fn share_settings(first: &Router, timeout: Duration) -> Result<(), AdminError> {
+    let mut others = first.shards(timeout).await?;
+    others.retain(|(id, _)| *id != ShardId::FIRST);
+    if current_status(&first.pinned(), timeout).await?.is_some_and(|it| it.is_suspended) {
+        let theirs = others.iter().map(|(_, shard)| Operator::new(shard).settings(timeout));
+        if let Some(theirs) = join_all(theirs).await.into_iter().flatten().next() {
+            copy_settings(&theirs, first).await?;
+        }
+        return Ok(());
+    }
+    let own = Operator::new(first).settings(timeout).await?;
+    let copies = join_all(others.iter().map(|(_, shard)| copy_settings(&own, shard))).await;
+    Ok(copies.into_iter().collect::<Result<(), _>>()?)
+}
+
+/// Gives a shard these settings, unless it has them.
+pub async fn copy_settings(settings: &Settings, shard: &Router) -> Result<(), OperatorError> {
+    if Operator::new(shard).settings(COPY_TIMEOUT).await?.iter().eq(settings.iter()) {
+        return Ok(());
+    }
+    let copy = AdminCommand::CopySettings(Box::new(settings.clone()));
+    Operator::new(shard).admin(copy, COPY_TIMEOUT).await
 }
 
 /// Returns a cluster's addresses according to the leader of its registry. An address that the operator has typed, such

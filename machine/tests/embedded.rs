@@ -112,7 +112,7 @@ impl Layer for AllowsShards {
 
 fn add_shard(machine: &RunningMachine) -> ShardCommand {
     let site = |id| Site { cluster: ClusterId(id), addresses: vec![machine.address().to_owned()] };
-    ShardCommand::Add { own: site(1), new: site(2) }
+    ShardCommand::Add { own: site(1), id: ShardId(2), new: site(2) }
 }
 
 #[tokio::test]

@@ -135,7 +135,9 @@ impl Health {
                 return Some(kinds::MACHINE_DISK_EMPTY.found(what));
             }
             Some(Obstacle::Rejected) => {
-                let what = format!("a process answers at the address of {name}, but the connection was rejected: {why}");
+                let what = format!(
+                    "a process answers at the address of {name}, but the connection was rejected: {why}"
+                );
                 return Some(kinds::MACHINE_REJECTED.found(what));
             }
             None => {}

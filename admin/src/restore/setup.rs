@@ -2,8 +2,7 @@
 //!
 //! Limits that the backup raises are applied before the keys are written. All other settings are applied afterwards,
 //! because the backup can contain keys that its own patterns or limits would now reject. Users are restored last,
-//! because restoring them may invalidate the login that the restore uses. In a sharded cluster, every shard receives
-//! the backup's settings.
+//! because restoring them may invalidate the login that the restore uses.
 
 use std::time::Duration;
 
@@ -50,16 +49,10 @@ impl<'a> Setup<'a> {
         if self.wanted.settings.is_empty() {
             return false;
         }
+        let Ok(mut now) = Operator::new(self.client).settings(self.timeout).await else {
+            return false;
+        };
         let mut has_raised = false;
-        for (_, shard) in shards::each(self.client, self.timeout).await.unwrap_or_default() {
-            has_raised |= self.raise_limits_of(&shard).await;
-        }
-        has_raised
-    }
-
-    async fn raise_limits_of(&self, client: &Router) -> bool {
-        let Ok(mut now) = Operator::new(client).settings(self.timeout).await else { return false };
-        let version = now.version;
         for limit in LIMITS {
             let Some((_, value)) = self.wanted.settings.iter().find(|(name, _)| name == limit)
             else {
@@ -67,12 +60,14 @@ impl<'a> Setup<'a> {
             };
             if now.get(limit).is_ok_and(|has| bytes_allowed(value) > bytes_allowed(&has))
                 && let Ok(raised) =
-                    Operator::new(client).set_setting(limit, value, self.timeout).await
+                    shards::set_setting(self.client, (limit, value), self.timeout, self.progress)
+                        .await
             {
                 now = raised;
+                has_raised = true;
             }
         }
-        now.version != version
+        has_raised
     }
 
     /// Restores the settings and users after the keys are written. Writes the users even if the settings fail, because
@@ -100,20 +95,17 @@ impl<'a> Setup<'a> {
             );
             return Ok(());
         }
+        let now = Operator::new(self.client).settings(self.timeout).await?;
+        for (name, value) in steps(now, &self.wanted.settings) {
+            if name != REMOVED_SETTING {
+                shards::set_setting(self.client, (name, value), self.timeout, self.progress)
+                    .await?;
+                self.progress.message(&format!("the setting {name} is now '{value}'"));
+            }
+        }
         for (id, shard) in shards::each(self.client, self.timeout).await? {
             let failed = shards::failed_in(id);
-            let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
             let now = Operator::new(&shard).settings(self.timeout).await.map_err(&failed)?;
-            for (name, value) in steps(now.clone(), &self.wanted.settings) {
-                if name == REMOVED_SETTING {
-                    continue;
-                }
-                Operator::new(&shard)
-                    .set_setting(name, value, self.timeout)
-                    .await
-                    .map_err(&failed)?;
-                self.progress.message(&format!("the setting {name} is now '{value}'{place}"));
-            }
             for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
                 Operator::new(&shard)
                     .admin(AdminCommand::Revoke { serial }, self.timeout)

@@ -13,7 +13,7 @@ use crate::args::{self, SettingsCommand};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, table};
+use quorate_cli_common::output::{Terminal, print_data, table};
 
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     let args::Settings { command, timeout, output, connect } = args;
@@ -34,7 +34,7 @@ pub(crate) async fn perform(
             if name == "mqtt_prefix" {
                 check_prefix(client, value, timeout).await?;
             }
-            Operator::new(client).set_setting(name, value, timeout).await?
+            shards::set_setting(client, (name, value), timeout, &Terminal).await?
         }
         _ => Operator::new(client).settings(timeout).await?,
     };
@@ -70,7 +70,7 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
     }
 }
 
-/// Returns the settings that a restore can no longer change. The broker may run on any shard.
+/// Returns the settings that a restore can no longer change.
 pub(crate) fn fixed_settings(
     client: &Router,
     timeout: Duration,

@@ -19,6 +19,7 @@ pub use self::table::docs_table;
 use self::table::{Kind, Row};
 use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
+use crate::ids::ShardId;
 use crate::list;
 use crate::shard::ShardIdentity;
 use crate::time::Millis;
@@ -232,6 +233,27 @@ impl Settings {
         changed.version += 1;
         *self = changed;
         Ok(())
+    }
+
+    /// Takes every value that an operator can set from `other`, and raises the version if that changes anything.
+    ///
+    /// # Errors
+    /// Fails if those values are invalid. The settings are then unchanged.
+    pub fn copy_from(&mut self, other: &Self) -> Result<(), String> {
+        let mut changed = self.clone();
+        ROWS.iter().try_for_each(|row| row.write(&mut changed, &row.read(other)))?;
+        if changed != *self {
+            changed.check(&ROWS[0])?;
+            changed.version += 1;
+            *self = changed;
+        }
+        Ok(())
+    }
+
+    /// Returns whether these are the settings of a shard that gets them from the first shard.
+    #[must_use]
+    pub fn is_copy(&self) -> bool {
+        self.shard.is_some_and(|it| it.id != ShardId::FIRST)
     }
 
     /// Adds a certificate to the revoked ones, and raises the version.

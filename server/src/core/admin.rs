@@ -42,6 +42,7 @@ impl Core {
                 Ok(())
             }
             AdminCommand::Revoke { serial } => self.revoke(serial),
+            AdminCommand::CopySettings(theirs) => self.change_settings(|it| it.copy_from(&theirs)),
             AdminCommand::DrainNode { node, to } => self.drain_node(node, to),
             AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } => {
                 // The command is sent to every server, so it may arrive after the new registry exists.

@@ -49,10 +49,21 @@ impl Core {
 
     /// An operator changes a setting.
     pub(super) fn set(&mut self, change: &SettingChange) -> Result<Settings, RegistryError> {
+        if self.state.settings.is_copy() {
+            let why = "settings can be changed only on the first shard; send this request to one of \
+                its machines";
+            return Err(RegistryError::BadSetting { why: why.to_owned() });
+        }
+        self.change_settings(|it| it.set(&change.name, &change.value))?;
+        Ok(self.state.settings.clone())
+    }
+
+    pub(super) fn change_settings(
+        &mut self,
+        change: impl FnOnce(&mut Settings) -> Result<(), String>,
+    ) -> Result<(), RegistryError> {
         let mut settings = self.state.settings.clone();
-        settings
-            .set(&change.name, &change.value)
-            .map_err(|error| RegistryError::BadSetting { why: error.to_string() })?;
+        change(&mut settings).map_err(|why| RegistryError::BadSetting { why })?;
         let copies = Copies::new(&self.state.directory, &settings);
         let mut views =
             self.state.active.iter().chain(self.state.proposed.iter().map(|it| &it.view));
@@ -71,7 +82,7 @@ impl Core {
         if settings != self.state.settings {
             self.change().settings = settings;
         }
-        Ok(self.state.settings.clone())
+        Ok(())
     }
 
     /// Returns where clients find the coordinator. Clients stay with the incumbent during a membership change, so such

@@ -17,7 +17,7 @@ fn apply(store: &mut Store, command: Command) {
 fn first_shard() -> Store {
     let site = |number| Site { cluster: ClusterId(number), addresses: Vec::new() };
     let mut store = Store::new();
-    apply(&mut store, ShardCommand::Add { own: site(1), new: site(2) }.into());
+    apply(&mut store, ShardCommand::Add { own: site(1), id: ShardId(2), new: site(2) }.into());
     store
 }
 

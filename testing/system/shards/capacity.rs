@@ -36,12 +36,9 @@ async fn fill(client: &Client, prefix: u32, numbers: std::ops::Range<usize>) -> 
 #[test]
 fn four_shards_of_256_mib_hold_700_mib() {
     let cluster = Cluster::start(4, 1);
+    cluster.run_ok(&["settings", "set", "state_bytes_max", "256MiB"]);
     for shard in (1..=4).map(|shard| cluster.operator.shard(shard)) {
         cluster.block_on(async {
-            Operator::new(shard.router())
-                .set_setting("state_bytes_max", "256MiB", TIMEOUT)
-                .await
-                .unwrap();
             eventually("the node has the limit", async || {
                 let node =
                     Operator::new(shard.router()).status(TIMEOUT).await.nodes.pop()?.status.ok()?;

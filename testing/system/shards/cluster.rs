@@ -101,7 +101,11 @@ impl Cluster {
     /// Adds a shard, and waits until all shards so far know it. They must join in the order of their numbers.
     pub(crate) fn join(&self, shard: u32) {
         self.block_on(async {
-            let add = ShardCommand::Add { own: self.site(1).await, new: self.site(shard).await };
+            let add = ShardCommand::Add {
+                own: self.site(1).await,
+                id: ShardId(shard),
+                new: self.site(shard).await,
+            };
             let added = self.operator.send(1, add).await.unwrap();
             assert_eq!(added, Answer::Shard(ShardAnswer::Added(ShardId(shard))));
             for other in 1..=shard {

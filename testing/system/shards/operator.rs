@@ -101,9 +101,9 @@ fn an_operator_adds_fills_balances_and_removes_shards() {
     assert_eq!(cluster.run_ok(&["list", "--count"]), "300\n");
     expect(&add(&cluster, 3), 3, "was removed");
 
-    cluster.fleet(2).run_ok(&["settings", "set", "state_bytes_max", "1MiB"]);
-    wait_until("the limit holds", || column(&cluster, "bytes_max")[1] == 1 << 20);
     fill(&cluster, "z/", 12, 100_000);
+    cluster.fleet(2).run_ok(&["settings", "set", "state_bytes_max", "1MiB"]);
+    wait_until("the limit holds", || column(&cluster, "bytes_max") == json!([1 << 20, 1 << 20]));
     let before = column(&cluster, "ranges");
     expect(&run(&cluster, "shard move 2 --prefix z/"), 3, "shard 2 does not have enough space");
     assert_eq!(column(&cluster, "ranges"), before);
@@ -289,6 +289,63 @@ fn up_starts_shards_and_keeps_them_over_restarts() {
     let cluster = Detached::start_in(dir, &[]);
     assert_ne!(machine(&second).0, address);
     assert_eq!(run_ok(cluster.dir(), &["read", "a/1"]), "one\n");
+}
+
+#[test]
+fn all_shards_get_the_settings_of_the_first() {
+    let mut cluster = Cluster::apart(3, 1);
+    let set = |cluster: &Cluster, shard, size: &str| {
+        cluster.fleet(shard).run(&["settings", "set", "value_bytes_max", size])
+    };
+    let get = |cluster: &Cluster, shard| {
+        cluster.fleet(shard).run_ok(&["settings", "get", "value_bytes_max"])
+    };
+    expect(&set(&cluster, 1, "1KiB"), 0, "");
+    for shard in [2, 3] {
+        expect(&add(&cluster, shard), 0, "added");
+        assert_eq!(get(&cluster, shard), "1KiB\n");
+    }
+    let direct = cluster.operator.shard(2);
+    wait_until("the second shard refuses a setting of its own", || {
+        let set = Operator::new(direct.router()).set_setting(
+            "value_bytes_max",
+            "1KiB",
+            quorate_harness::TIMEOUT,
+        );
+        cluster.block_on(set).is_err()
+    });
+    cluster.fleet_mut(3).kill(0);
+    expect(&set(&cluster, 2, "2KiB"), 0, "shard 3 does not have this setting yet");
+    assert_eq!([get(&cluster, 1), get(&cluster, 2)], ["2KiB\n"; 2]);
+    cluster.start_machine(3, 0, &[]);
+    wait_until("the third shard has the setting", || get(&cluster, 3) == "2KiB\n");
+}
+
+#[test]
+fn undo_reverts_a_delete_that_spans_shards() {
+    let cluster = Cluster::start(2, 1);
+    let let_time_pass = || {
+        let began = std::time::Instant::now();
+        wait_until("changes count as separate", || began.elapsed().as_millis() > 2_100);
+    };
+    fill(&cluster, "a/", 4, 1);
+    expect(&run(&cluster, "shard move 2 --from a/002"), 0, "");
+    expect(&run(&cluster, "undo --prefix a/ --yes"), 3, "have moved");
+    let_time_pass();
+    cluster.run_ok(&words("delete --prefix a/"));
+    expect(&run(&cluster, "undo --prefix a/ --to 3 --yes"), 3, "several shards");
+    expect(&run(&cluster, "undo --prefix a/ --yes"), 0, "each of 2 shards");
+    assert_eq!(cluster.run_ok(&words("list a/ --count")), "4\n");
+
+    let_time_pass();
+    let client = cluster.client(1);
+    let both =
+        Txn::of(["a/000", "a/003"].map(|key| Operation::Put(Put::of(key.into(), "2".into()))));
+    cluster.block_on(async {
+        client.router().txn(both).await.unwrap();
+        client.write("a/003", "3").await.unwrap();
+    });
+    expect(&run(&cluster, "undo --prefix a/ --yes"), 3, "add --to TIME");
 }
 
 #[test]

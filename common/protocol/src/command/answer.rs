@@ -372,7 +372,7 @@ pub enum ShardError {
     OtherMove { range: Range, to: ShardId },
     #[error(
         "the cursor {0} watches some of these keys, and cannot follow them to another shard; move other \
-         keys"
+         keys, or see docs/guides/shards.md#move-keys"
     )]
     Cursor(CursorName),
     #[error(

@@ -81,8 +81,9 @@ pub enum ShardCommand {
     Drop { number: u64 },
 
     /// Sent by an operator to the first shard: adds a shard, or changes its addresses. A cluster that is not sharded
-    /// yet becomes the first shard, located at `own`.
-    Add { own: Site, new: Site },
+    /// yet becomes the first shard, located at `own`. An id is used only once, so a delayed command cannot bring back a
+    /// shard that was removed.
+    Add { own: Site, id: ShardId, new: Site },
     /// Sent by an operator to a shard that owns no keys: the shard accepts no ranges from now on.
     Retire,
     /// Sent by an operator to the first shard after `Retire`: removes the shard from the map.

@@ -211,6 +211,8 @@ pub enum AdminCommand {
     AddServer { address: String },
     /// Permanently remove a machine: its registry member, if it has one, and its nodes.
     RemoveMachine { server: Option<String>, nodes: Members },
+    /// Take the settings of the first shard. That shard's coordinator sends this too.
+    CopySettings(Box<Settings>),
 }
 
 /// Formats the command for the audit log.
@@ -223,6 +225,7 @@ impl fmt::Display for AdminCommand {
             Self::DrainNode { node, to: None } => write!(f, "drain {node}"),
             Self::DrainNode { node, to: Some(to) } => write!(f, "hand over from {node} to {to}"),
             Self::Revoke { serial } => write!(f, "revoke certificate {serial}"),
+            Self::CopySettings(_) => f.write_str("copy the settings of the first shard"),
             Self::AddServer { address } => write!(f, "add machine {address:?}"),
             Self::RemoveMachine { server: Some(at), nodes } => {
                 write!(f, "remove machine {at:?}, {nodes}")

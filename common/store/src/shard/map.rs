@@ -157,7 +157,7 @@ impl Store {
     pub(super) fn add_shard(
         &mut self,
         own: Site,
-        new: Site,
+        (id, new): (ShardId, Site),
         at: EntryId,
     ) -> Result<Answer, CommandError> {
         let is_authoritative = self.is_authoritative();
@@ -173,7 +173,7 @@ impl Store {
         });
         let map = &shard.head.map;
         let known = map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
-        let id = known.map_or(ShardId(map.last.0.saturating_add(1)), |(id, _)| *id);
+        let id = known.map_or(id, |(id, _)| *id);
         let is_full = map.shards.len() >= SHARDS_MAX || id > ShardId::LAST;
         if known.is_none() && is_full {
             return Err(
@@ -184,6 +184,12 @@ impl Store {
             known.ok_or(error)?;
             shard.note_addresses(id, new);
             return Ok(Answer::Shard(ShardAnswer::Added(id)));
+        }
+        if known.is_none() && id <= map.last {
+            return Err(ShardError::Invalid(format!(
+                "another command has used the id of {id} meanwhile; see `quorate shard list`"
+            ))
+            .into());
         }
         shard.edit_map(at, |map| {
             map.last = map.last.max(id);

@@ -230,7 +230,7 @@ impl Store {
             ShardCommand::Give(plan) => self.give(&plan, origin),
             ShardCommand::Take(slice) => self.take(Arc::unwrap_or_clone(slice), at, origin),
             ShardCommand::Drop { number } => self.shard_mut().map(|it| it.drop_slice(number)),
-            ShardCommand::Add { own, new } => self.add_shard(own, new, at),
+            ShardCommand::Add { own, id, new } => self.add_shard(own, (id, new), at),
             ShardCommand::Retire => self.shard_mut().and_then(Shard::retire),
             ShardCommand::Remove { shard } => {
                 self.shard_to_edit_map().and_then(|it| it.remove(shard, at))

@@ -70,7 +70,10 @@ impl Runner {
     ) -> ScriptResult<Option<(ShardId, ShardCommand)>> {
         let plan = self.plans.get(&me).cloned().ok_or("there is no plan");
         let own = match name {
-            "add" => ShardCommand::Add { own: site(me), new: site(args.take()?) },
+            "add" => {
+                let id = args.take()?;
+                ShardCommand::Add { own: site(me), id, new: site(id) }
+            }
             "sync" => return self.sync(args).map(Some),
             "prepare" => {
                 let attempt = Attempt {
@@ -107,6 +110,7 @@ impl Runner {
                 range: range(args.word().ok_or("no keys")?),
                 to: args.take()?,
             },
+            "remove" => ShardCommand::Remove { shard: args.take()? },
             "cancel" => ShardCommand::Cancel { number: None, why: None },
             "reserve" => return Ok(Some(plan.map(|plan| (plan.to, ShardCommand::Reserve(plan)))?)),
             "give" => ShardCommand::Give(plan?),
@@ -258,7 +262,10 @@ impl goldenscript::Runner for Runner {
 fn the_cost_of_a_slice_does_not_depend_on_the_leases_of_other_keys() {
     let cost_with = |other_leases: u64| {
         let mut first = script::Runner::default();
-        first.apply(ShardCommand::Add { own: site(ShardId::FIRST), new: site(ShardId(2)) }.into());
+        first.apply(
+            ShardCommand::Add { own: site(ShardId::FIRST), id: ShardId(2), new: site(ShardId(2)) }
+                .into(),
+        );
         first.apply(Command::Txn(Txn::put("a", "moves")));
         for lease in 1..=other_leases {
             let key = Some(format!("z{lease}").into());

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use quorate_admin::health::Health;
-use quorate_admin::shards::site_of;
+use quorate_admin::shards::{copy_settings, site_of};
 use quorate_admin::{Access, NodeReport, Operator};
 use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand, USERS_MAX};
 use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
@@ -96,7 +96,7 @@ pub async fn enter(
             return Ok(Entered::Known(*id));
         }
         Some((id, _)) => {
-            shards.first().send(ShardCommand::Add { own, new }).await?;
+            shards.first().send(ShardCommand::Add { own, id: *id, new }).await?;
             return Ok(Entered::Updated(*id));
         }
         None if new.cluster == own.cluster => {
@@ -107,7 +107,7 @@ pub async fn enter(
         }
         None => {}
     }
-    let id = shards.map.last.max(ShardId::FIRST).next();
+    let id = first.status.map.last.max(ShardId::FIRST).next();
     let candidate = Shard::new(id, &addresses, client.pinned(), timeout);
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
@@ -128,9 +128,9 @@ pub async fn enter(
     for shard in [shards.first(), &candidate] {
         wait_for_all_nodes(shard, timeout).await?;
     }
-    copy_revoked(&first.node, &client, timeout).await?;
+    copy_registry(shards.first(), &client, timeout).await?;
     let Answer::Shard(ShardAnswer::Added(id)) =
-        shards.first().send(ShardCommand::Add { own, new }).await?
+        shards.first().send(ShardCommand::Add { own, id, new }).await?
     else {
         return Err(Failure::new(Code::Unknown, "the response does not match the request"));
     };
@@ -205,13 +205,14 @@ async fn connect_new(
     Ok((other.addresses, client))
 }
 
-/// Copies revoked certificates to a new shard. Each registry has its own list, and a shard trusts every machine that is
-/// not on its list.
-async fn copy_revoked(from: &NodeStatus, to: &Router, timeout: Duration) -> Result<(), Failure> {
-    for serial in from.revoked.iter().copied() {
+/// Copies the settings and the revoked certificates to a new shard. A shard trusts every machine that is not on its own
+/// list.
+async fn copy_registry(from: &Shard, to: &Router, timeout: Duration) -> Result<(), Failure> {
+    let settings = Operator::new(&from.client).settings(timeout).await?;
+    for serial in settings.revoked.iter().copied() {
         Operator::new(to).admin(AdminCommand::Revoke { serial }, timeout).await?;
     }
-    Ok(())
+    Ok(copy_settings(&settings, to).await?)
 }
 
 /// Points all other shards to a cluster that takes the place of the first shard.
@@ -251,7 +252,7 @@ pub(super) async fn replace_first(
         confirm(yes, "Continue?")?;
     }
     for report in others() {
-        copy_revoked(&report.node, &client, timeout).await?;
+        copy_registry(shards.get(report.status.id)?, &client, timeout).await?;
         let relocate =
             ShardCommand::Relocate { shard: ShardId::FIRST, site: site.clone(), epoch: Epoch(0) };
         shards.get(report.status.id)?.send(relocate).await?;

@@ -1,4 +1,5 @@
-//! The shard recovery task finishes transactions that span shards, moves ranges, and copies the map and the users.
+//! The shard recovery task finishes transactions that span shards, moves ranges, and copies the map, the users and the
+//! settings.
 //!
 //! The submodules are:
 //! * [`core`]: all of the logic. It has no clock or socket of its own, so the simulator runs the real code.

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_admin::Operator;
-use quorate_admin::shards::{current_status, site_of};
+use quorate_admin::shards::{current_status, share_settings, site_of};
 use quorate_client::router::{ChangeOptions, Router};
 use quorate_client::{ConnectError, Error};
 use quorate_machine::{Assembly, Layer};
@@ -35,6 +35,9 @@ const DISPLACER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum time for which the shard's own addresses are cached, if its nodes do not change.
 const SITE_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The interval at which the first shard compares the settings of the other shards with its own.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The minimum interval between two log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -81,6 +84,7 @@ async fn run(
         };
         tokio::select! {
             never = core::run(&host) => match never {},
+            never = host.keep_copying_settings() => match never {},
             _ = standing.wait_for(|it| !coordinates(it)) => {}
         }
     }
@@ -104,6 +108,20 @@ struct CachedSite {
 }
 
 impl OwnShard {
+    async fn keep_copying_settings(&self) -> Infallible {
+        loop {
+            if self.node.node().with_standing(|it| it.shard) == Some(ShardId::FIRST)
+                && let Err(why) = share_settings(&self.shards, PROBE_TIMEOUT).await
+            {
+                self.note_failure(
+                    "copy the settings",
+                    &Error::Unavailable { why: why.to_string() },
+                );
+            }
+            tokio::time::sleep(SETTINGS_INTERVAL).await;
+        }
+    }
+
     /// Reports a routing error as unavailability, because only a response from the target shard proves that a command
     /// failed.
     fn shard(&self, shard: ShardId) -> Result<Router, Error> {

@@ -72,7 +72,7 @@ fn shard() -> Vec<Command> {
         leases: Vec::new(),
     };
     let steps = [
-        ShardCommand::Add { own: site(1), new: site(2) },
+        ShardCommand::Add { own: site(1), id: ShardId(2), new: site(2) },
         ShardCommand::Prepare { attempt: attempt(other), txn: Txn::put("k", "1") },
         ShardCommand::Finish { attempt: AttemptId(1), commit: true },
         ShardCommand::Commit {

@@ -121,7 +121,11 @@ impl Operator {
     pub(super) async fn add(&self, shard: ShardId) {
         let world = &self.0.world;
         self.finish_upgrade(shard).await;
-        let add = ShardCommand::Add { own: world.site(ShardId::FIRST), new: world.site(shard) };
+        let add = ShardCommand::Add {
+            own: world.site(ShardId::FIRST),
+            id: shard,
+            new: world.site(shard),
+        };
         self.insist(ShardId::FIRST, add).await;
         let map = self.status(ShardId::FIRST).unwrap_or_default().map;
         for other in world.live_shards().into_iter().filter(|it| map.shards.contains_key(it)) {

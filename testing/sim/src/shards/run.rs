@@ -165,12 +165,6 @@ async fn resize(world: Rc<World>) {
     }
     if world.plan.removes {
         world.sleep_up_to(world.plan.duration).await;
-        if world.plan.adds_late {
-            // Wait, because an earlier attempt of `Add` would add the shard again. The network can delay that attempt,
-            // and so can a paused node.
-            world.sleep(DELAY_MAX).await;
-            world.sleep(PAUSE_MAX).await;
-        }
         operator.remove(last).await;
     }
     disasters::run(&world).await;
