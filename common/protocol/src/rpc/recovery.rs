@@ -1,0 +1,163 @@
+//! Calls to the *keeper* of a process's data directory, which answers even without a registry or a quorum.
+//!
+//! Only `identify` is open to everybody. With TLS, the other calls need the certificate of root or of a machine.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::entry_id::EntryId;
+use crate::ids::{ClusterId, DiskId, Epoch, NodeId, Revision};
+use crate::lineage::{Lineage, SavedPosition};
+use crate::list;
+use crate::rpc::registry::SERVERS_MAX;
+use crate::settings::Settings;
+use crate::time::Timestamp;
+use crate::view::{Directory, NODES_MAX, View};
+
+/// The maximum size of the bytes in one `read` or `stage`.
+pub const CHUNK_BYTES: usize = 1 << 20;
+
+/// The maximum length of a list of files, or of retired data.
+pub const FILES_MAX: usize = 1 << 16;
+
+/// The calls that a keeper answers. An error is a sentence for the operator.
+#[tarpc::service(derive = [Clone, Serialize, Deserialize])]
+pub trait Recovery {
+    /// Sent by a process that has met another cluster at one of its configured addresses.
+    async fn identify() -> Box<Identity>;
+    /// Sent by `quorate recover`, like all calls below. Changes nothing.
+    async fn survey() -> Result<Box<MachineSurvey>, String>;
+    /// Lists the files of the node's or the observer's data with this [name](Disk::name), live or retired.
+    async fn list(data: String) -> Result<FileList, String>;
+    /// Reads one chunk of such a file.
+    async fn read(data: String, file: String, offset: u64) -> Result<Bytes, String>;
+    /// Makes the process stop acting for its cluster, set its data aside, and start again empty. Refused unless the
+    /// process still has this disk.
+    async fn retire(seen: Disk) -> Result<(), String>;
+    /// Stores the next chunk of the first state of the new cluster `cluster`.
+    async fn stage(seen: Disk, cluster: ClusterId, offset: u64, bytes: Bytes)
+    -> Result<(), String>;
+    /// Makes the empty process start again as a founder of the new cluster, with the staged state.
+    async fn found(seen: Disk, founding: Box<Founding>) -> Result<(), String>;
+    /// Deletes the retired data with this name.
+    async fn delete(data: String) -> Result<(), String>;
+}
+
+/// Identifies the contents of a data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// Zero if the process belongs to no cluster.
+    pub cluster: ClusterId,
+    /// The disk id of the node or the observer. Without one, that of the server.
+    pub id: DiskId,
+}
+
+impl Disk {
+    /// The name of this data. Its folder gets that name when it is retired.
+    #[must_use]
+    pub fn name(self) -> String {
+        format!("{}-{}", self.cluster, self.id)
+    }
+}
+
+/// The answer to `identify`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub disk: Disk,
+    pub lineage: Lineage,
+    /// Whether this is a server with a registry in which no node has ever registered.
+    pub is_unused: bool,
+}
+
+/// The names and lengths of files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileList(
+    #[serde(deserialize_with = "list::at_most::<_, _, FILES_MAX>")] pub Vec<(String, u64)>,
+);
+
+/// The answer to `survey`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineSurvey {
+    pub disk: Disk,
+    /// The advertised address of the process's server, if it has one.
+    pub server: Option<String>,
+    /// The advertised address of the process's node, if it has one. An observer has neither.
+    pub node: Option<String>,
+    /// The server's `--cluster` list.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub listed: Vec<String>,
+    pub registry: Option<RegistrySummary>,
+    /// The revision that the running node has applied, and which is therefore committed.
+    pub applied: Revision,
+    /// The addresses and disks of the other processes of its cluster that the process can reach.
+    #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
+    pub reaches: Vec<(String, DiskId)>,
+    #[serde(deserialize_with = "list::at_most::<_, _, FILES_MAX>")]
+    pub retired: Vec<Retired>,
+    pub free_bytes: Option<u64>,
+    pub time: Timestamp,
+}
+
+/// One server's copy of the registry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistrySummary {
+    pub cluster: ClusterId,
+    /// The disk id of this server.
+    pub own: DiskId,
+    /// The ballot and the step of the copy. A newer copy has higher numbers.
+    pub step: (u64, u64),
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub members: Vec<DiskId>,
+    pub newest: Epoch,
+    pub active: Option<View>,
+    pub nodes: Directory,
+    pub settings: Settings,
+}
+
+/// Data that a process has set aside.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retired {
+    pub name: String,
+    /// `None` if there is no state, or if it could not be read.
+    pub state: Option<StateSummary>,
+    pub settings: Option<Settings>,
+}
+
+/// A description of a state that includes every entry of its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateSummary {
+    pub end: SavedPosition,
+    /// The last revision that is known to be committed.
+    pub committed: Revision,
+    pub keys: u64,
+    /// Whether a client has ever changed anything.
+    pub has_writes: bool,
+    pub last_write: Option<Timestamp>,
+    /// Whether the node has all data that it has ever stored, as far as it knows.
+    pub is_intact: bool,
+}
+
+/// The first configuration of a recovered cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founding {
+    pub cluster: ClusterId,
+    /// The last entry of the first state. Its epoch is that of the first view.
+    pub first: EntryId,
+    pub settings: Settings,
+    #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
+    pub founders: Vec<Founder>,
+    /// The addresses of all servers, including those that join later.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub servers: Vec<String>,
+}
+
+/// A process that takes part in a founding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founder {
+    /// The process's disk id while it waits.
+    pub waits_as: DiskId,
+    /// The address and the new disk id of its server.
+    pub server: Option<(String, DiskId)>,
+    /// The address, the new disk id and the id of its node.
+    pub node: Option<(String, DiskId, NodeId)>,
+}

@@ -1,0 +1,156 @@
+//! Builds the first state of a recovered cluster, from another state or from the keys of a backup.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_protocol::access::{Name, SystemKey};
+use quorate_protocol::command::{Item, Range};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, Index, LeaseId, Revision};
+use quorate_protocol::lineage::SavedPosition;
+use quorate_protocol::rpc::recovery::StateSummary;
+use quorate_protocol::shard::Site;
+use quorate_protocol::time::{Millis, Timestamp};
+
+use crate::changes::{Changes, Origin};
+use crate::record::{ChangeSeq, Record};
+use crate::sessions::Sessions;
+use crate::{Lease, Store};
+
+impl Store {
+    /// Describes this state as the committed and intact state of `cluster`.
+    #[must_use]
+    pub fn summary(&self, cluster: ClusterId) -> StateSummary {
+        // The coordinator of a new cluster may raise the version by itself.
+        let own_writes = self.records.get(&SystemKey::StateMachineVersion.key()).is_some();
+        let has_writes =
+            self.revision.0 > 1 + u64::from(own_writes) || self.leases.iter().len() > 0;
+        StateSummary {
+            end: SavedPosition { cluster, revision: self.revision, entry: self.applied },
+            committed: self.revision,
+            keys: self.keys() as u64,
+            has_writes,
+            last_write: Some(self.changes.newest_time()).filter(|time| has_writes && time.0 > 0),
+            is_intact: true,
+        }
+    }
+
+    /// Returns the time of the last change up to a revision, if the history has one.
+    #[must_use]
+    pub fn time_at(&self, revision: Revision) -> Option<Timestamp> {
+        self.changes.time_at(revision)
+    }
+
+    /// Adds a key of a backup, with its revisions. `lease_ttl` is the TTL of the key's lease. The state is unusable until
+    /// [`start_successor`](Self::start_successor).
+    pub fn insert_saved(&mut self, mut item: Item, lease_ttl: Option<Millis>) {
+        let key = item.key.clone();
+        let lease = |ttl| Lease::new(Index(0), ttl, Some(Name::root()), Some(key.clone()));
+        if let Some(ttl) = item.ttl {
+            item.lease = self.new_ttl_id(&key, Index(item.modified.0), None);
+            self.leases.adopt_ttl(item.lease, lease(ttl));
+        } else if let Some(ttl) = lease_ttl {
+            self.leases.adopt(item.lease, lease(ttl));
+        }
+        self.revision = self.revision.max(item.modified);
+        let record = Record::of_item(item, ChangeSeq(0));
+        let before = self.records.set(&key, Some(record.clone()));
+        self.leases.attach(&key, before.as_ref(), Some(&record));
+    }
+
+    /// Turns this state into the first state of the cluster at `site`, as of the entry `first` and the given revision.
+    /// Drops the history and the results kept for retries. A shard is suspended.
+    ///
+    /// The index of `first` must be above all indexes of the predecessors. A request that began there then counts as
+    /// expired, and is never executed a second time.
+    ///
+    /// # Panics
+    /// Panics unless the index and the revision are above those of this state.
+    pub fn start_successor(
+        &mut self,
+        site: Site,
+        first: EntryId,
+        revision: Revision,
+        time: Timestamp,
+    ) {
+        if let Some(shard) = &mut self.shard {
+            shard.open_epoch();
+            shard.move_to(site);
+        }
+        self.suspend(first, &Origin { time, user: None });
+        assert!(first.index > self.applied.index, "indexes rise from one cluster to the next");
+        assert!(revision >= self.revision, "revisions rise from one cluster to the next");
+        self.applied = first;
+        self.founded_at = first.index;
+        self.revision = revision;
+        self.access_changed = revision;
+        self.owners_changed = revision;
+        let next = ChangeSeq(self.changes.next_seq().0 + 1);
+        self.changes = Changes::load(VecDeque::new(), next, (revision, time));
+        self.sessions = Sessions::load(self.sessions.limits(), BTreeMap::new(), first.index);
+        self.fingerprints = VecDeque::from([self.fingerprint()]);
+    }
+
+    /// Returns whether a lease comes from a predecessor. Such a lease cannot be renewed: it may have ended there, and its
+    /// holder may have been replaced since.
+    #[must_use]
+    pub fn is_inherited(&self, lease: LeaseId) -> bool {
+        self.leases.get(lease).is_some_and(|it| it.granted_at < self.founded_at)
+    }
+
+    /// Returns all records of a range, including system keys.
+    pub fn items(&self, range: &Range) -> impl Iterator<Item = Item> {
+        self.records.range(range).map(|record| record.item(false))
+    }
+
+    /// Encodes the whole state as a snapshot, in chunks of about this size.
+    ///
+    /// # Panics
+    /// Panics while an entry is being applied.
+    pub fn encoded(&mut self, chunk_bytes: usize) -> impl Iterator<Item = Vec<u8>> {
+        let id = self.snapshot().expect("no entry is in progress");
+        std::iter::from_fn(move || {
+            let mut bytes = Vec::new();
+            self.part(id, chunk_bytes)?.encode(&mut bytes);
+            Some(bytes)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::command::{Command, Operation, Put, Txn};
+    use quorate_protocol::entry::{Entry, Token};
+    use quorate_protocol::ids::{ClientId, RequestNumber};
+
+    use super::*;
+    use crate::{ApplyResult, Loading};
+
+    #[test]
+    fn a_successor_keeps_the_keys_and_executes_no_request_of_its_predecessor() {
+        let lease = LeaseId(7);
+        let put = Command::Txn(Txn::of([Operation::Put(
+            Put::of("k".into(), "v".into()).with_lease(lease),
+        )]));
+        let mut old = Store::new();
+        old.apply(Entry::of(
+            EntryId::new(1, 1),
+            Command::Grant { lease, ttl: Millis(9), key: None },
+        ));
+        old.apply(Entry::of(EntryId::new(1, 2), put.clone()));
+        let items: Vec<_> = old.items(&Range::all()).collect();
+        let site = Site { cluster: ClusterId(2), addresses: Vec::new() };
+        old.start_successor(site, EntryId::new(2, 500), Revision(500), Timestamp(1));
+
+        let mut loading = Loading::default();
+        old.encoded(100).for_each(|bytes| loading.take(&bytes).unwrap());
+        let mut new = loading.finish().unwrap();
+        assert_eq!(Vec::from_iter(new.items(&Range::all())), items);
+        assert_eq!((new.revision(), new.oldest()), (Revision(500), Revision(500)));
+        assert!(new.is_inherited(lease));
+        let number = RequestNumber(1);
+        let token =
+            Token { client: ClientId(1), request: number, done: number, start_index: Index(90) };
+        let retry = Entry { token: Some(token), ..Entry::of(EntryId::new(2, 501), put) };
+        assert!(matches!(new.apply(retry), Some(ApplyResult::Expired { .. })));
+    }
+}
