@@ -1,0 +1,275 @@
+//! The data directory of a process as a whole: its live data, its retired data, and the orders of a recovery.
+//!
+//! ```text
+//! DIR/retired/CLUSTER-DISK/           data that was set aside, laid out like DIR
+//! DIR/retired/CLUSTER-DISK/summary    a description of that data
+//! DIR/retired/CLUSTER-DISK.partial/   the order to retire the live data
+//! DIR/retired/state-CLUSTER           the staged first state of a new cluster
+//! DIR/retired/founding                the order to found that cluster
+//! ```
+//!
+//! A running process only records an order, and then starts again. It carries out the order before it opens its files,
+//! and continues after a crash.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_disk::RETIRED;
+use quorate_node::shell::offline::{self, LocalFiles};
+use quorate_node::shell::saved_news;
+use quorate_protocol::access::encode;
+use quorate_protocol::exact;
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::rpc::recovery::{Disk, Founder, Founding, Retired};
+use quorate_protocol::rpc::source::News;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_server::member::record::Record;
+use quorate_server::shell::state_file::{self, StateFile};
+
+const PARTIAL: &str = ".partial";
+const SUMMARY: &str = "summary";
+const STAGED: &str = "state-";
+const FOUNDING: &str = "founding";
+
+/// The roles whose data a directory holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// The folders `server` and, except on a witness, `node`.
+    Machine,
+    Server,
+    /// A node or an observer.
+    Node,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Home {
+    pub(crate) dir: PathBuf,
+    pub(crate) layout: Layout,
+}
+
+impl Home {
+    pub(super) fn node_dir(&self) -> PathBuf {
+        if self.layout == Layout::Machine { self.dir.join("node") } else { self.dir.clone() }
+    }
+
+    fn server_dir(&self) -> PathBuf {
+        if self.layout == Layout::Machine { self.dir.join("server") } else { self.dir.clone() }
+    }
+
+    fn retired_dir(&self) -> PathBuf {
+        self.dir.join(RETIRED)
+    }
+
+    fn at(&self, dir: PathBuf) -> Self {
+        Self { dir, layout: self.layout }
+    }
+
+    pub(super) fn record(&self) -> Option<Record> {
+        state_file::read(&self.server_dir()).ok().flatten()
+    }
+
+    pub(super) fn news(&self) -> Option<News> {
+        saved_news(&self.node_dir())
+    }
+
+    pub(super) fn disk(&self) -> Disk {
+        let record = self.record();
+        let cluster =
+            record.as_ref().and_then(Record::state).map(|state| state.cluster).unwrap_or_default();
+        match offline::disk_in(&self.node_dir()) {
+            Some(disk) if disk.cluster != ClusterId::default() => disk,
+            Some(disk) => Disk { cluster, ..disk },
+            None => Disk { cluster, id: record.map(|it| it.disk_id).unwrap_or_default() },
+        }
+    }
+
+    /// Returns the newest saved settings of the cluster that the data belongs to.
+    pub(super) fn settings(&self) -> Option<Settings> {
+        let cluster = self.disk().cluster;
+        let of_server = self
+            .record()
+            .and_then(|it| it.accepted)
+            .map(|it| (it.state.cluster, it.state.settings));
+        let of_node = self.news().map(|news| (news.cluster, news.settings));
+        let own = of_server.into_iter().chain(of_node).filter(|(of, _)| *of == cluster);
+        own.map(|(_, settings)| settings).max_by_key(|settings| settings.version)
+    }
+
+    /// Returns the names in the folder of retired data, sorted.
+    fn retired_names(&self) -> io::Result<Vec<String>> {
+        let entries = match fs::read_dir(self.retired_dir()) {
+            Err(_) if !self.retired_dir().is_dir() => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut names = Vec::new();
+        for entry in entries {
+            names.extend(entry?.file_name().into_string());
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    pub(super) fn retired(&self) -> io::Result<Vec<Retired>> {
+        let mut names = self.retired_names()?;
+        names.retain(|name| !name.ends_with(PARTIAL) && self.retired_dir().join(name).is_dir());
+        let describe = |name: String| {
+            let data = self.at(self.retired_dir().join(&name));
+            let saved = fs::read(data.dir.join(SUMMARY)).ok();
+            let saved = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(&saved?));
+            Retired { name, ..saved.unwrap_or_else(|| data.describe()) }
+        };
+        Ok(names.into_iter().map(describe).collect())
+    }
+
+    /// Reads all data to describe it. The result has no name.
+    fn describe(&self) -> Retired {
+        let saved = offline::read(Arc::new(LocalFiles(self.node_dir()))).ok().flatten();
+        let (state, of_node) = saved.map(|it| (it.summary, it.settings)).unzip();
+        // Of two copies with one version, the node's may have more revocations.
+        let copies = self.settings().into_iter().chain(of_node.flatten());
+        Retired { name: String::new(), state, settings: copies.max_by_key(|it| it.version) }
+    }
+
+    /// Returns the live or retired data with this name.
+    pub(super) fn find(&self, name: &str) -> io::Result<Self> {
+        if name == self.disk().name() {
+            return Ok(self.clone());
+        }
+        match self.retired_names()?.iter().any(|known| known == name) {
+            true => Ok(self.at(self.retired_dir().join(name))),
+            false => Err(io::Error::other(format!("there is no data named {name}"))),
+        }
+    }
+
+    pub(super) fn delete(&self, name: &str) -> io::Result<()> {
+        if self.retired()?.iter().any(|it| it.name == name) {
+            fs::remove_dir_all(self.retired_dir().join(name))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn order_retirement(&self) -> io::Result<()> {
+        // A disk that was put back from a copy can be retired twice.
+        let name = self.disk().name();
+        let names =
+            [name.clone()].into_iter().chain((2..).map(|number| format!("{name}-{number}")));
+        let mut free = names.filter(|name| !self.retired_dir().join(name).exists());
+        let name = free.next().expect("there is a free number");
+        quorate_disk::make(&self.retired_dir().join(format!("{name}{PARTIAL}")))?;
+        quorate_disk::sync(&self.retired_dir())?;
+        quorate_disk::sync(&self.dir)
+    }
+
+    fn staged(&self, cluster: ClusterId) -> PathBuf {
+        self.retired_dir().join(format!("{STAGED}{cluster}"))
+    }
+
+    pub(super) fn stage(&self, cluster: ClusterId, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let path = self.staged(cluster);
+        let mut file = match offset {
+            0 => quorate_disk::create(&path)?,
+            _ => File::options().append(true).open(&path)?,
+        };
+        if file.metadata()?.len() != offset {
+            return Err(io::Error::other("a part of the new state is missing"));
+        }
+        file.write_all(bytes)
+    }
+
+    pub(super) fn order_founding(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
+        if founder.node.is_some() {
+            let file = File::open(self.staged(founding.cluster))?;
+            let store = quorate_node::checkpoint::load_parts("the new state", &file)
+                .map_err(io::Error::other)?;
+            if store.applied() != founding.first {
+                return Err(io::Error::other("the new state belongs to another recovery"));
+            }
+            file.sync_all()?;
+        }
+        let order =
+            with_protocol_version(PROTOCOL_VERSION_OF_FILES, || encode(&(founder, founding)));
+        quorate_disk::replace(&self.retired_dir(), FOUNDING, order.as_bytes())
+    }
+
+    /// Carries out the recorded orders. Call this before any role opens the directory.
+    pub(super) fn finish_orders(&self) -> io::Result<()> {
+        self.finish_retirement()?;
+        let path = self.retired_dir().join(FOUNDING);
+        if path.is_file() {
+            let bytes = fs::read(&path)?;
+            let order = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(&bytes));
+            // Without the order, the machine waits for another recovery, or joins as an empty machine.
+            if let Some((founder, founding)) = order {
+                self.found(&founder, &founding)?;
+            }
+            fs::remove_file(&path)?;
+            quorate_disk::sync(&self.retired_dir())?;
+        }
+        let mut staged = self.retired_names()?.into_iter().filter(|name| name.starts_with(STAGED));
+        staged.try_for_each(|name| fs::remove_file(self.retired_dir().join(name)))
+    }
+
+    /// Returns the paths of the live files and folders.
+    fn live(&self) -> io::Result<Vec<PathBuf>> {
+        if self.layout == Layout::Machine {
+            return Ok([self.server_dir(), self.node_dir()]
+                .into_iter()
+                .filter(|it| it.exists())
+                .collect());
+        }
+        let paths = fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.path()));
+        let paths = paths.collect::<io::Result<Vec<_>>>()?;
+        Ok(paths.into_iter().filter(|path| *path != self.retired_dir()).collect())
+    }
+
+    fn finish_retirement(&self) -> io::Result<()> {
+        for partial in self.retired_names()? {
+            let Some(name) = partial.strip_suffix(PARTIAL) else { continue };
+            let to = self.retired_dir().join(&partial);
+            for path in self.live()? {
+                fs::rename(&path, to.join(path.file_name().unwrap_or_default()))?;
+            }
+            quorate_disk::sync(&to)?;
+            quorate_disk::sync(&self.dir)?;
+            let retired = self.at(to.clone()).describe();
+            let summary = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || encode(&retired));
+            quorate_disk::replace(&to, SUMMARY, summary.as_bytes())?;
+            fs::rename(&to, self.retired_dir().join(name))?;
+            quorate_disk::sync(&self.retired_dir())?;
+            tracing::warn!(to = %self.retired_dir().join(name).display(), "retired the data");
+        }
+        Ok(())
+    }
+
+    fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
+        // The live files are those of an empty process, or of an interrupted attempt.
+        if ![ClusterId::default(), founding.cluster].contains(&self.disk().cluster) {
+            self.order_retirement()?;
+            self.finish_retirement()?;
+        }
+        self.live()?.iter().try_for_each(|path| remove(path))?;
+        if let Some((_, disk_id, node)) = founder.node {
+            let settings = founding.settings.clone();
+            let news = News { cluster: founding.cluster, node, settings, ..News::default() };
+            offline::install(
+                &self.node_dir(),
+                (disk_id, node),
+                &news,
+                &self.staged(founding.cluster),
+            )?;
+        }
+        if let Some((_, disk_id)) = founder.server {
+            let (file, _) = StateFile::open(&self.server_dir()).map_err(io::Error::other)?;
+            file.save(&Record::recovered(disk_id, founding)).map_err(io::Error::other)?;
+        }
+        tracing::info!(cluster = %founding.cluster, "founded the recovered cluster");
+        quorate_disk::sync(&self.dir)
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+}

@@ -1,0 +1,397 @@
+//! The keeper of a process's data directory: answers the recovery service, and retires the data when a successor has
+//! replaced the process's cluster.
+//!
+//! The keeper reads only files, so it works whatever state the server and the node are in. `home` has the files.
+
+mod home;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use quorate_node::shell::free_bytes;
+use quorate_node::shell::offline::{DataFiles as _, LocalFiles, disk_in};
+use quorate_process::{Error, Process, Restart};
+use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::finding::{Finding, kinds};
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::lineage::{Kinship, Lineage};
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::rpc::recovery::{
+    Disk, Founding, Identity, MachineSurvey, RecoveryRequest, RecoveryResponse, Retired,
+};
+use quorate_protocol::time::Timestamp;
+use quorate_protocol::view::NODES_MAX;
+use quorate_transport::admission::audit;
+use quorate_transport::dial::keeper::identify_all;
+use quorate_transport::dial::other_clusters_met;
+use quorate_transport::listen::keeper::{KeeperCall, KeeperInbox};
+use quorate_transport::sync::Mutex;
+use quorate_transport::{Credentials, OwnNode};
+use tokio::sync::{Notify, mpsc, watch};
+
+pub(crate) use self::home::{Home, Layout};
+
+/// The minimum time between two searches for a successor.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time in which the response to an order can leave before the process starts again.
+const LINGER: Duration = Duration::from_millis(50);
+
+/// The time that an observer has to save its state before it starts again. That state may be the last copy of some writes.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Everybody may ask for the identity, so its files are read at most this often.
+const IDENTIFY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The maximum number of findings about retired data.
+const FINDINGS_MAX: usize = 4;
+
+/// The roles and addresses of a process.
+#[derive(Debug, Default)]
+pub(crate) struct Roles {
+    pub(crate) server: Option<String>,
+    /// `None` for an observer.
+    pub(crate) node: Option<String>,
+    /// The addresses that the process was configured with.
+    pub(crate) configured: Vec<String>,
+}
+
+/// A handle to a running keeper.
+#[derive(Clone)]
+pub(crate) struct Keeper {
+    shared: Arc<Shared>,
+    inbox: KeeperInbox,
+}
+
+struct Shared {
+    home: Home,
+    roles: Roles,
+    credentials: Credentials,
+    node: OnceLock<OwnNode>,
+    retired: Mutex<Vec<Retired>>,
+    /// Held while the directory is changed. True once an order is recorded.
+    has_order: Mutex<bool>,
+    restart: Notify,
+    is_leaving: watch::Sender<bool>,
+}
+
+impl Keeper {
+    /// Carries out the orders of an earlier run, and starts the keeper's thread.
+    pub(crate) fn start(process: &Process, home: Home, roles: Roles) -> Result<Self, Error> {
+        let retired = home.finish_orders().and_then(|()| home.retired()).map_err(|error| {
+            Error::unavailable(format!(
+                "cannot finish the recovery in {}: {error}",
+                home.dir.display()
+            ))
+        })?;
+        if let Some(tls) = process.tls() {
+            retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
+        }
+        let shared = Arc::new(Shared {
+            home,
+            roles,
+            credentials: Credentials::machine(process.tls()),
+            node: OnceLock::new(),
+            retired: Mutex::new(retired),
+            has_order: Mutex::new(false),
+            restart: Notify::new(),
+            is_leaving: watch::Sender::new(false),
+        });
+        let (inbox, calls) = mpsc::unbounded_channel();
+        let keeper = Self { shared: Arc::clone(&shared), inbox: KeeperInbox(inbox) };
+        process.spawn("keeper", move || async move {
+            tokio::select! {
+                () = shared.restart.notified() => {}
+                () = shared.serve(calls) => {}
+                () = shared.wait_for_successor() => {}
+            }
+            shared.is_leaving.send_replace(true);
+            let is_observer = shared.roles.server.is_none() && shared.roles.node.is_none();
+            tokio::time::sleep(if is_observer { SAVE_TIMEOUT } else { LINGER }).await;
+            Err(Restart.into())
+        })?;
+        Ok(keeper)
+    }
+
+    pub(crate) fn inbox(&self) -> KeeperInbox {
+        self.inbox.clone()
+    }
+
+    /// Becomes true when the process must start again. An observer should then stop as planned.
+    pub(crate) fn is_leaving(&self) -> watch::Receiver<bool> {
+        self.shared.is_leaving.subscribe()
+    }
+
+    pub(crate) fn has_retired_data(&self) -> bool {
+        !self.shared.retired.lock().is_empty()
+    }
+
+    /// Makes the node report the retired data.
+    pub(crate) fn attach(&self, node: &OwnNode) {
+        self.shared.node.get_or_init(|| node.clone());
+        let shared = Arc::downgrade(&self.shared);
+        node.add_status_hook(move |status| {
+            let Some((shared, cluster)) = shared.upgrade().zip(status.cluster) else { return };
+            let Some(node) = shared.node.get() else { return };
+            let lineage = node.with_standing(|it| it.settings.lineage.clone());
+            let retired = shared.retired.lock();
+            let mut all: Vec<_> =
+                retired.iter().filter_map(|it| finding(it, cluster, &lineage)).collect();
+            all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+            status.findings.extend(all.into_iter().take(FINDINGS_MAX));
+        });
+    }
+}
+
+fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<Finding> {
+    let end = retired.state.filter(|state| state.has_writes)?.end;
+    let name = &retired.name;
+    let lacking = match lineage.classify(cluster, end) {
+        Kinship::Same | Kinship::Contained => {
+            return Some(kinds::RETIRED_DATA.found(format!("retired/{name} is no longer needed")));
+        }
+        Kinship::LostAfter(kept) => format!("revisions {} to {}", kept.next(), end.revision),
+        Kinship::Unrelated => format!("revisions up to {}", end.revision),
+    };
+    Some(
+        kinds::RETIRED_WRITES
+            .found(format!("retired/{name} has {lacking}, which this cluster may lack")),
+    )
+}
+
+impl Shared {
+    async fn serve(self: &Arc<Self>, mut calls: mpsc::UnboundedReceiver<KeeperCall>) {
+        let mut identity = (Instant::now(), self.identity());
+        while let Some((who, request, responder)) = calls.recv().await {
+            let is_allowed = self.credentials.tls.is_none()
+                || who == Principal::Machine
+                || who.name().is_some_and(Name::is_root);
+            let shared = Arc::clone(self);
+            match request {
+                RecoveryRequest::Identify {} => {
+                    if identity.0.elapsed() >= IDENTIFY_INTERVAL {
+                        identity = (Instant::now(), self.identity());
+                    }
+                    responder.send(RecoveryResponse::Identify(Box::new(identity.1.clone())));
+                }
+                request if !is_allowed => {
+                    audit::refusal(
+                        responder.origin(),
+                        &who,
+                        "denied a call to the recovery service",
+                    );
+                    let why = "permission denied; use --tls DIR with the certificate of root or of a machine";
+                    responder.send(refusal(&request, why.to_owned()));
+                }
+                RecoveryRequest::Survey {} => drop(tokio::spawn(async move {
+                    responder.send(RecoveryResponse::Survey(Ok(Box::new(shared.survey().await))));
+                })),
+                request => drop(tokio::task::spawn_blocking(move || {
+                    let change = change_of(&request);
+                    let response = shared.answer(&request);
+                    if let Some(what) = change.filter(|_| response.is_ok()) {
+                        audit::change(responder.origin(), &who, "changed", &what);
+                    }
+                    responder
+                        .send(response.unwrap_or_else(|why| refusal(&request, why.to_string())));
+                    if *shared.has_order.lock() {
+                        shared.restart.notify_one();
+                    }
+                })),
+            }
+        }
+        // The ports have closed, so the process is stopping.
+        std::future::pending::<()>().await;
+    }
+
+    /// Returns the disk to report. It has no id until the node has created its files, because the id would still change.
+    fn disk(&self) -> Disk {
+        match self.roles.node.is_some() && disk_in(&self.home.node_dir()).is_none() {
+            true => Disk::default(),
+            false => self.home.disk(),
+        }
+    }
+
+    fn identity(&self) -> Identity {
+        let record = self.home.record();
+        let state = record.as_ref().and_then(|record| record.state());
+        Identity {
+            disk: self.disk(),
+            lineage: self.home.settings().map(|settings| settings.lineage).unwrap_or_default(),
+            is_unused: state.is_some_and(|state| state.directory.is_empty()),
+        }
+    }
+
+    async fn survey(&self) -> MachineSurvey {
+        let record = self.home.record();
+        let state = record.as_ref().and_then(|record| record.state());
+        let news = self.home.news();
+        let nodes =
+            state.map(|it| &it.directory).into_iter().chain(news.as_ref().map(|it| &it.nodes));
+        let nodes = nodes.flat_map(|it| it.values()).map(|known| &known.address);
+        let servers = state.into_iter().flat_map(|it| &it.servers).chain(&self.roles.configured);
+        let peers: BTreeSet<_> = nodes.chain(servers).cloned().collect();
+        let found = identify_all(peers.into_iter().take(NODES_MAX), &self.credentials).await;
+        // The command line of a machine is not updated when other machines are replaced.
+        let listed = match state.filter(|it| !it.directory.is_empty()) {
+            Some(state) => Vec::from_iter(state.servers.clone()),
+            None => self.roles.server.iter().flat_map(|_| self.roles.configured.clone()).collect(),
+        };
+        // Read the files again, because the search takes a while.
+        let disk = self.disk();
+        let is_peer = |it: &Disk| {
+            it.cluster == disk.cluster && it.cluster != ClusterId::default() && *it != disk
+        };
+        MachineSurvey {
+            disk,
+            server: self.roles.server.clone(),
+            node: self.roles.node.clone(),
+            listed,
+            registry: self.home.record().and_then(|record| record.summary()),
+            applied: self.node.get().map(OwnNode::revision).unwrap_or_default(),
+            reaches: found
+                .into_iter()
+                .filter(|(_, it)| is_peer(&it.disk))
+                .map(|(at, it)| (at, it.disk.id))
+                .collect(),
+            retired: self.retired.lock().clone(),
+            free_bytes: free_bytes(&self.home.dir),
+            time: Timestamp(now_ms()),
+        }
+    }
+
+    fn answer(&self, request: &RecoveryRequest) -> io::Result<RecoveryResponse> {
+        let files = |data: &str| io::Result::Ok(LocalFiles(self.home.find(data)?.node_dir()));
+        Ok(match request {
+            RecoveryRequest::List { data } => RecoveryResponse::List(Ok(files(data)?.list()?)),
+            RecoveryRequest::Read { data, file, offset } => {
+                RecoveryResponse::Read(Ok(files(data)?.read(file, *offset)?))
+            }
+            RecoveryRequest::Retire { seen } => {
+                self.order(*seen, || self.home.order_retirement())?;
+                RecoveryResponse::Retire(Ok(()))
+            }
+            RecoveryRequest::Stage { seen, cluster, offset, bytes } => {
+                let has_order = self.has_order.lock();
+                self.check(*seen, *has_order)?;
+                self.home.stage(*cluster, *offset, bytes)?;
+                RecoveryResponse::Stage(Ok(()))
+            }
+            RecoveryRequest::Found { seen, founding } => {
+                self.order(*seen, || self.found(*seen, founding))?;
+                RecoveryResponse::Found(Ok(()))
+            }
+            RecoveryRequest::Delete { data } => {
+                let _changing = self.has_order.lock();
+                if self.home.disk().cluster == ClusterId::default() {
+                    return Err(io::Error::other(
+                        "the machine has no other data; recover the cluster first",
+                    ));
+                }
+                self.home.delete(data)?;
+                *self.retired.lock() = self.home.retired()?;
+                RecoveryResponse::Delete(Ok(()))
+            }
+            RecoveryRequest::Identify {} | RecoveryRequest::Survey {} => {
+                unreachable!("`serve` answers these")
+            }
+        })
+    }
+
+    fn found(&self, seen: Disk, founding: &Founding) -> io::Result<()> {
+        let own = founding.founders.iter().find(|it| it.waits_as == seen.id);
+        let own = own.filter(|it| {
+            (it.server.is_some(), it.node.is_some())
+                == (self.roles.server.is_some(), self.roles.node.is_some())
+        });
+        match own.filter(|_| seen.cluster == ClusterId::default()) {
+            Some(founder) => self.home.order_founding(founder, founding),
+            None => Err(io::Error::other("the machine is not waiting for this recovery")),
+        }
+    }
+
+    fn check(&self, seen: Disk, has_order: bool) -> io::Result<()> {
+        match !has_order && self.home.disk() == seen {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                "its data has changed since the survey; another recovery may be running",
+            )),
+        }
+    }
+
+    /// Records an order, unless there is one already, or the data is no longer the one that the caller saw.
+    fn order(&self, seen: Disk, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let mut has_order = self.has_order.lock();
+        self.check(seen, *has_order)?;
+        record()?;
+        *has_order = true;
+        Ok(())
+    }
+
+    /// Returns once it has ordered the retirement of the data, because a successor answers at a configured address.
+    async fn wait_for_successor(&self) {
+        let mut met = other_clusters_met().subscribe();
+        loop {
+            // The sender is never dropped.
+            let _ = met.changed().await;
+            let disk = self.home.disk();
+            if disk.cluster != ClusterId::default() && self.has_successor(disk.cluster).await {
+                match self.order(disk, || self.home.order_retirement()) {
+                    Ok(()) => {
+                        return tracing::warn!(
+                            "a recovery has replaced this cluster; retiring the data"
+                        );
+                    }
+                    Err(error) => {
+                        tracing::error!(%error, "cannot retire the data of a replaced cluster");
+                    }
+                }
+            }
+            tokio::time::sleep(SEARCH_INTERVAL).await;
+        }
+    }
+
+    async fn has_successor(&self, cluster: ClusterId) -> bool {
+        let Roles { server, node, configured } = &self.roles;
+        let others = configured.iter().filter(|address| Some(*address) != server.as_ref()).cloned();
+        let found = identify_all(Vec::from_iter(others), &self.credentials).await;
+        let mut successors =
+            found.iter().map(|(_, it)| &it.lineage).filter(|it| it.succeeds(cluster));
+        match server.as_ref().or(node.as_ref()) {
+            // A test restore may run at the address of a former machine.
+            Some(own) => successors.any(|lineage| lineage.machines.contains(own)),
+            // An observer follows a successor as a client does.
+            None => {
+                successors.next().is_some()
+                    && found.iter().all(|(_, it)| it.disk.cluster != cluster)
+            }
+        }
+    }
+}
+
+/// Describes a call that changes data, for the audit log.
+fn change_of(request: &RecoveryRequest) -> Option<String> {
+    match request {
+        RecoveryRequest::Retire { seen } => Some(format!("retire {}", seen.name())),
+        RecoveryRequest::Found { founding, .. } => {
+            Some(format!("found cluster {}", founding.cluster))
+        }
+        RecoveryRequest::Delete { data } => Some(format!("delete the retired data {data:?}")),
+        _ => None,
+    }
+}
+
+fn refusal(request: &RecoveryRequest, why: String) -> RecoveryResponse {
+    match request {
+        RecoveryRequest::Identify {} => unreachable!("everybody may ask for the identity"),
+        RecoveryRequest::Survey {} => RecoveryResponse::Survey(Err(why)),
+        RecoveryRequest::List { .. } => RecoveryResponse::List(Err(why)),
+        RecoveryRequest::Read { .. } => RecoveryResponse::Read(Err(why)),
+        RecoveryRequest::Retire { .. } => RecoveryResponse::Retire(Err(why)),
+        RecoveryRequest::Stage { .. } => RecoveryResponse::Stage(Err(why)),
+        RecoveryRequest::Found { .. } => RecoveryResponse::Found(Err(why)),
+        RecoveryRequest::Delete { .. } => RecoveryResponse::Delete(Err(why)),
+    }
+}
