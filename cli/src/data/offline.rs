@@ -1,0 +1,73 @@
+//! `quorate backup --from`: creates a backup from the files of one node or observer.
+
+use quorate_admin::backup::{AsOf, BackupWriter, Provenance, system_range};
+use quorate_cli_common::data::backup_file::BackupFile;
+use quorate_cli_common::data::time;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
+use quorate_client::router::command::Range;
+use quorate_client::shards::core::common_keys;
+use quorate_node::shell::offline::SavedState;
+
+use super::keys::prefix_range;
+use crate::args::{Backup, Data};
+use crate::sources;
+
+/// Runs `command` if it is a `backup` or an `export` with `--from`. Returns `None` for all other commands, which need a
+/// cluster.
+pub(super) async fn backup_if_named(command: &Data) -> Option<Result<(), Failure>> {
+    let (Data::Backup(args) | Data::Export(args)) = command else { return None };
+    let is_plain = matches!(command, Data::Export(_));
+    Some(backup(args.from.as_deref()?, args, is_plain).await)
+}
+
+async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failure> {
+    let mut to = BackupFile::create(&args.file, args.force)?;
+    let SavedState { store, summary, settings } =
+        sources::read_named(source, &args.common.connect).await?;
+    let mut writer = BackupWriter::default();
+    let as_of = AsOf::Revision(store.revision());
+    if !is_plain {
+        let provenance = Provenance {
+            cluster: summary.end.cluster,
+            lineage: settings.iter().map(|it| it.lineage.clone()).next().unwrap_or_default(),
+            time: summary.last_write.unwrap_or_default(),
+        };
+        writer.begin(
+            &as_of,
+            &provenance,
+            store.leases().map(|(id, lease)| (id, lease.ttl)).collect(),
+        );
+    }
+    let range = prefix_range(&args.prefix);
+    let shard = store.shard_status();
+    let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());
+    for part in owned.iter().filter_map(|owned| common_keys(owned, &range)) {
+        for item in store.items(&part).filter(|item| !item.key.is_system()) {
+            writer.keys(&[item]);
+            to.write(&writer.take_lines(), writer.key_count())?;
+        }
+    }
+    // A file with the keys of one shard must not pass for a whole cluster.
+    if !is_plain && args.prefix.is_empty() && shard.is_none() {
+        store.items(&system_range()).for_each(|item| writer.system(&[item]));
+        writer.settings(&settings.unwrap_or_else(|| {
+            print_message(
+                "warning: the source has no copy of the settings, so the backup has the defaults",
+            );
+            Default::default()
+        }));
+    }
+    if !is_plain {
+        writer.end();
+    }
+    to.write(&writer.take_lines(), writer.key_count())?;
+    to.finish(writer.key_count(), &as_of, writer.expiring())?;
+    if let Some(last) = summary.last_write {
+        print_message(&format!("the source's last write was at {}", time::local(last)));
+    }
+    if let Some(shard) = shard {
+        print_message(&format!("warning: the file contains only the keys of {}", shard.id));
+    }
+    Ok(())
+}

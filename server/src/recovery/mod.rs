@@ -1,0 +1,294 @@
+//! Plans a recovery: chooses the state to keep, says what is lost, and describes the new cluster.
+//!
+//! This module is pure. `quorate recover` and the simulator collect the [`Findings`], and carry out the result.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::copies::Copies;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision};
+use quorate_protocol::jump::{self, Jump};
+use quorate_protocol::lineage::{Kinship, Lineage, Predecessor};
+use quorate_protocol::rpc::recovery::{
+    Founder, Founding, MachineSurvey, RegistrySummary, StateSummary,
+};
+use quorate_protocol::rpc::registry::SERVERS_MAX;
+use quorate_protocol::settings::{REVOKED_MAX, Settings};
+use quorate_protocol::time::Timestamp;
+use quorate_protocol::view::{NODES_MAX, Registration, node_beside};
+
+/// A place that holds a state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Source {
+    /// The argument of `--from` that selects this source.
+    pub name: String,
+    /// The disk id, if this is the live data of one of the machines.
+    pub live: Option<DiskId>,
+    pub state: StateSummary,
+    pub settings: Option<Settings>,
+}
+
+/// Everything that a recovery has found.
+#[derive(Clone, Debug, Default)]
+pub struct Findings {
+    /// The machines that become the new cluster.
+    pub machines: Vec<MachineSurvey>,
+    pub sources: Vec<Source>,
+}
+
+/// The reason why the machines must not be recovered as they are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// These processes belong to the cluster of a named machine.
+    NotNamed(Vec<String>),
+    NoServer,
+    NoNode,
+    /// This cluster has data, and can become available with these machines.
+    NotNeeded(ClusterId),
+}
+
+/// The source that a recovery proposes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Choice {
+    /// The source with this index has all writes of the others.
+    Best(usize),
+    /// No source has a write.
+    Nothing,
+    /// Each source lacks writes that another may have.
+    Ambiguous,
+}
+
+impl Source {
+    /// Returns the revision after which this source may lack writes of `other`, or `None` if it has them all.
+    #[must_use]
+    pub fn lacks(&self, other: &Self) -> Option<Revision> {
+        let (own, theirs) = (self.state, other.state);
+        let none = Lineage::default();
+        let lineage = self.settings.as_ref().map_or(&none, |it| &it.lineage);
+        match lineage.classify(own.end.cluster, theirs.end) {
+            _ if !theirs.has_writes => None,
+            Kinship::Contained => None,
+            Kinship::LostAfter(revision) => Some(revision),
+            Kinship::Unrelated => Some(Revision(0)),
+            Kinship::Same if theirs.end.revision > own.end.revision => Some(own.committed),
+            Kinship::Same => {
+                // A later epoch with fewer revisions has replaced uncommitted entries, or follows a rollback of disks.
+                let has_entry = own.end.entry != EntryId::ZERO;
+                let has_later_entry = has_entry && theirs.end.entry.epoch > own.end.entry.epoch;
+                let has_later_write =
+                    own.last_write.is_some() && theirs.last_write > own.last_write;
+                (has_later_entry || has_later_write).then_some(own.committed.min(theirs.committed))
+            }
+        }
+    }
+}
+
+impl Findings {
+    /// Checks that the machines may be recovered. `named` are the addresses that the operator has named, and `force` the
+    /// clusters that may be given up although they could continue.
+    pub fn check(&self, named: &[String], force: &[ClusterId]) -> Result<(), Obstacle> {
+        let is_named = |id| self.machines.iter().any(|it| it.disk.id == id);
+        let mut seen = BTreeSet::new();
+        let reached = self.machines.iter().flat_map(|it| &it.reaches);
+        let others = reached.filter(|(_, id)| !is_named(*id) && seen.insert(*id));
+        // A listed machine that is silent may be running production, and a waiting one may be part of another recovery.
+        let meant = self.addresses(named);
+        let listed = self.machines.iter().flat_map(|it| &it.listed);
+        let beside: BTreeSet<_> =
+            listed.clone().chain(&meant).filter_map(|it| node_beside(it)).collect();
+        let newest = self.registries().filter_map(|it| self.newest_registry(it.cluster));
+        let nodes = newest
+            .flat_map(|it| it.nodes.values())
+            .filter(|it| !it.removed && !is_named(it.disk_id));
+        let listed = listed.chain(nodes.map(|it| &it.address).filter(|it| !beside.contains(*it)));
+        let others =
+            others.map(|(address, _)| address).chain(listed.filter(|it| !meant.contains(*it)));
+        let others: BTreeSet<_> = others.cloned().collect();
+        if !others.is_empty() {
+            return Err(Obstacle::NotNamed(Vec::from_iter(others)));
+        }
+        if self.machines.iter().all(|it| it.server.is_none()) {
+            return Err(Obstacle::NoServer);
+        }
+        if self.machines.iter().all(|it| it.node.is_none()) {
+            return Err(Obstacle::NoNode);
+        }
+        let has_writes = |cluster| {
+            self.sources.iter().any(|it| it.state.end.cluster == cluster && it.state.has_writes)
+        };
+        let mut clusters = self.registries().map(|it| it.cluster).filter(|it| !force.contains(it));
+        match clusters.find(|cluster| has_writes(*cluster) && self.could_continue(*cluster)) {
+            Some(cluster) => Err(Obstacle::NotNeeded(cluster)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the named addresses, and those that the machines have for themselves.
+    fn addresses(&self, named: &[String]) -> BTreeSet<String> {
+        let own = self.machines.iter().flat_map(|it| it.server.iter().chain(&it.node));
+        own.chain(named).cloned().collect()
+    }
+
+    fn registries(&self) -> impl Iterator<Item = &RegistrySummary> {
+        self.machines.iter().filter_map(|it| it.registry.as_ref())
+    }
+
+    fn newest_registry(&self, cluster: ClusterId) -> Option<&RegistrySummary> {
+        self.registries().filter(|it| it.cluster == cluster).max_by_key(|it| it.step)
+    }
+
+    /// Returns whether one of the machines has all data of this node.
+    fn has_node(&self, known: &Registration) -> bool {
+        let is_whole = |it: &Source| it.state.is_intact && it.state.end.entry >= known.floor;
+        !known.lost_data
+            && self.sources.iter().any(|it| it.live == Some(known.disk_id) && is_whole(it))
+    }
+
+    /// Returns whether the machines can elect a registry leader, and then a coordinator.
+    fn could_continue(&self, cluster: ClusterId) -> bool {
+        let Some(RegistrySummary { members, active: Some(view), nodes, settings, .. }) =
+            self.newest_registry(cluster)
+        else {
+            return false;
+        };
+        let servers = self.registries().filter(|it| members.contains(&it.own)).count();
+        let present =
+            view.members.filter(|node| nodes.get(&node).is_some_and(|it| self.has_node(it)));
+        // An empty node can hold a copy too.
+        let running = self.machines.iter().filter(|it| it.node.is_some()).count();
+        servers > members.len() / 2
+            && present.len() >= view.members.takeover_quorum()
+            && running >= Copies::new(nodes, settings).needed(&view.members)
+    }
+
+    /// Proposes the source to keep.
+    #[must_use]
+    pub fn choose(&self) -> Choice {
+        let has_all =
+            |source: &Source| self.sources.iter().all(|other| source.lacks(other).is_none());
+        let with_writes = || self.sources.iter().enumerate().filter(|(_, it)| it.state.has_writes);
+        let candidates = with_writes().filter(|(_, source)| has_all(source));
+        match candidates
+            .max_by_key(|(_, it)| (it.state.end.revision, it.state.end.entry, it.live.is_some()))
+        {
+            Some((index, _)) => Choice::Best(index),
+            None if with_writes().next().is_none() => Choice::Nothing,
+            None => Choice::Ambiguous,
+        }
+    }
+
+    /// Returns whether `kept` provably has every acknowledged write of its cluster: every node has answered intact.
+    #[must_use]
+    pub fn loses_nothing(&self, kept: &Source) -> bool {
+        let Some(registry) = self.newest_registry(kept.state.end.cluster) else { return false };
+        // A minority of the servers may not know of nodes that were added later.
+        let servers = self.registries().filter(|it| registry.members.contains(&it.own)).count();
+        servers > registry.members.len() / 2
+            && registry.nodes.values().filter(|it| !it.is_expected()).all(|it| self.has_node(it))
+            && self.sources.iter().all(|other| kept.lacks(other).is_none())
+    }
+
+    /// Returns every copy of any settings, with its cluster if that is known.
+    fn all_settings(&self) -> impl Iterator<Item = (ClusterId, &Settings)> {
+        let of_sources = self
+            .sources
+            .iter()
+            .filter_map(|it| Some((it.state.end.cluster, it.settings.as_ref()?)));
+        let retired =
+            self.machines.iter().flat_map(|it| &it.retired).filter_map(|it| it.settings.as_ref());
+        let retired = retired.map(|settings| (ClusterId::default(), settings));
+        self.registries().map(|it| (it.cluster, &it.settings)).chain(of_sources).chain(retired)
+    }
+
+    /// Returns whether the machines have ever belonged to a shard.
+    #[must_use]
+    pub fn is_of_shard(&self) -> bool {
+        let is_live = |cluster| self.machines.iter().any(|it| it.disk.cluster == cluster);
+        self.all_settings().any(|(cluster, it)| it.shard.is_some() && is_live(cluster))
+    }
+
+    /// Returns the settings of the new cluster. `named` are the addresses that the operator has named.
+    #[must_use]
+    pub fn settings(&self, kept: Option<&Source>, named: &[String]) -> Settings {
+        let is_wanted = |cluster| match kept {
+            Some(kept) => cluster == kept.state.end.cluster && cluster != ClusterId::default(),
+            None => true,
+        };
+        let wanted =
+            self.all_settings().filter(|(cluster, _)| is_wanted(*cluster)).map(|(_, it)| it);
+        let newest =
+            wanted.chain(kept.and_then(|it| it.settings.as_ref())).max_by_key(|it| it.version);
+        let mut settings = newest.cloned().unwrap_or_default();
+        let revoked: BTreeSet<_> =
+            self.all_settings().flat_map(|(_, it)| &it.revoked).copied().collect();
+        settings.revoked = revoked.into_iter().take(REVOKED_MAX).collect();
+        settings.version += 1;
+        settings.lineage = self.lineage(kept, &settings.lineage, named);
+        settings
+    }
+
+    fn lineage(&self, kept: Option<&Source>, inherited: &Lineage, named: &[String]) -> Lineage {
+        let mut lineage = Lineage::default();
+        if let Some(kept) = kept {
+            let StateSummary { end, committed, .. } = kept.state;
+            let revision = if self.loses_nothing(kept) { end.revision } else { committed };
+            lineage.add(Predecessor { cluster: end.cluster, revision, last: end.entry });
+            inherited.predecessors.iter().for_each(|it| lineage.add(*it));
+        }
+        let live = self
+            .machines
+            .iter()
+            .map(|it| it.disk.cluster)
+            .chain(self.registries().map(|it| it.cluster));
+        let retired = self.machines.iter().flat_map(|it| &it.retired).filter_map(|it| it.state);
+        let read = retired.chain(self.sources.iter().map(|it| it.state));
+        let earlier = self.all_settings().flat_map(|(_, it)| &it.lineage.predecessors);
+        for cluster in live.chain(read.map(|it| it.end.cluster)).chain(earlier.map(|it| it.cluster))
+        {
+            lineage.add(Predecessor { cluster, ..Predecessor::default() });
+        }
+        lineage.machines = self.addresses(named).into_iter().take(NODES_MAX).collect();
+        lineage
+    }
+
+    /// Returns the revision of the new cluster, and its first entry. The entry's index jumps like the revision, so that
+    /// it exceeds the indexes of lost entries too.
+    #[must_use]
+    pub fn start(&self, now: Timestamp) -> (Jump, EntryId) {
+        let ends = || self.sources.iter().map(|it| it.state.end);
+        let known = ends().flat_map(|end| [end.revision.0, end.entry.index.0]);
+        let applied = self.machines.iter().map(|it| it.applied.0);
+        let jump = jump::past(Revision(known.chain(applied).max().unwrap_or(1)), now);
+        let epochs = ends().map(|end| end.entry.epoch).chain(self.registries().map(|it| it.newest));
+        let epoch = epochs.max().unwrap_or(Epoch(0)).next();
+        (jump, EntryId { epoch, index: Index(jump.revision.0) })
+    }
+}
+
+/// Describes the new cluster on these machines, which have retired their data. `random` gives fresh ids.
+pub fn founding(
+    machines: &[MachineSurvey],
+    (settings, first): (Settings, EntryId),
+    mut random: impl FnMut() -> u128,
+) -> Founding {
+    let mut last_node = NodeId(0);
+    let mut founders = Vec::new();
+    for machine in machines {
+        let server = machine.server.clone().map(|address| (address, DiskId(random())));
+        let node = machine.node.clone().map(|address| {
+            last_node = last_node.next();
+            (address, DiskId(random()), last_node)
+        });
+        founders.push(Founder { waits_as: machine.disk.id, server, node });
+    }
+    let mut servers: Vec<_> = machines.iter().filter_map(|it| it.server.clone()).collect();
+    for listed in machines.iter().flat_map(|it| &it.listed) {
+        if !servers.contains(listed) && servers.len() < SERVERS_MAX {
+            servers.push(listed.clone());
+        }
+    }
+    Founding { cluster: ClusterId(random()), first, settings, founders, servers }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! Tests of the choice of a source, and of the predecessors.
+
+use quorate_protocol::lineage::SavedPosition;
+
+use super::*;
+
+fn source(cluster: u128, revision: u64, (epoch, index): (u64, u64), last_write: u64) -> Source {
+    let revision = Revision(revision);
+    let end =
+        SavedPosition { cluster: ClusterId(cluster), revision, entry: EntryId::new(epoch, index) };
+    let last_write = Some(Timestamp(last_write));
+    let has_writes = revision.0 > 1;
+    let state = StateSummary {
+        end,
+        committed: revision,
+        has_writes,
+        last_write,
+        ..StateSummary::default()
+    };
+    Source { state, ..Source::default() }
+}
+
+fn successor_of(old: &Source, cluster: u128) -> Source {
+    let findings = Findings { sources: vec![old.clone()], ..Findings::default() };
+    let settings = Some(findings.settings(Some(old), &[]));
+    Source { settings, ..source(cluster, 5_000, (9, 5_000), 100) }
+}
+
+#[test]
+fn a_source_is_proposed_only_if_it_has_the_writes_of_all_others() {
+    let stale = source(1, 10, (2, 12), 10);
+    let intact = source(1, 50, (2, 52), 50);
+    let table = [
+        (vec![stale.clone(), intact.clone()], Choice::Best(1), "the highest revision"),
+        (vec![source(7, 1, (1, 1), 0), stale.clone()], Choice::Best(1), "an empty cluster"),
+        (vec![source(7, 1, (1, 1), 0)], Choice::Nothing, "no write"),
+        (vec![intact.clone(), source(1, 40, (3, 43), 40)], Choice::Ambiguous, "a later epoch"),
+        (vec![intact.clone(), source(1, 40, (2, 42), 90)], Choice::Ambiguous, "a later write"),
+        (vec![intact.clone(), source(7, 2, (1, 2), 90)], Choice::Ambiguous, "an unrelated cluster"),
+        (vec![stale.clone(), successor_of(&stale, 2)], Choice::Best(1), "an interrupted recovery"),
+        (vec![intact, successor_of(&stale, 2)], Choice::Ambiguous, "the lost disks have turned up"),
+    ];
+    for (sources, expected, why) in table {
+        assert_eq!(Findings { sources, ..Findings::default() }.choose(), expected, "{why}");
+    }
+}
+
+#[test]
+fn a_displaced_cluster_is_a_predecessor_of_which_nothing_is_kept() {
+    let intact = source(1, 50, (2, 52), 50);
+    let displaced = successor_of(&source(1, 10, (2, 12), 10), 2);
+    let mut machine = MachineSurvey::default();
+    machine.disk.cluster = ClusterId(2);
+    let findings = Findings { machines: vec![machine], sources: vec![intact.clone(), displaced] };
+    let lineage = findings.settings(Some(&intact), &[]).lineage;
+    let kept: Vec<_> =
+        lineage.predecessors.iter().map(|it| (it.cluster.0, it.revision.0)).collect();
+    assert_eq!(kept, [(1, 50), (2, 0)]);
+    let (jump, first) = findings.start(Timestamp(0));
+    assert!(jump.revision.0 > 5_000 && first > EntryId::new(9, 5_000));
+}
+
+#[test]
+fn every_listed_machine_must_be_named_and_only_named_machines_retire() {
+    let [a, b, c] = ["a", "b", "c"].map(String::from);
+    let machine = MachineSurvey {
+        server: Some(c.clone()),
+        node: Some(c.clone()),
+        listed: vec![a.clone(), b.clone(), c.clone()],
+        ..MachineSurvey::default()
+    };
+    let findings = Findings { machines: vec![machine], sources: Vec::new() };
+    let named = [a.clone(), "an alias of c".to_owned()];
+    assert_eq!(findings.check(&named, &[]), Err(Obstacle::NotNamed(vec![b.clone()])));
+    assert!(!findings.settings(None, &named).lineage.machines.contains(&b));
+    assert_eq!(findings.check(&[a, b], &[]), Ok(()));
+}
+
+#[test]
+fn a_silent_node_must_be_named_unless_its_machine_is() {
+    let node = |(id, address): (u32, &str)| {
+        let address = address.to_owned();
+        (NodeId(id), Registration { address, disk_id: DiskId(id.into()), ..Default::default() })
+    };
+    let nodes = [(1, "a:8"), (2, "b:8"), (3, "c:1")].map(node).into_iter().collect();
+    let machine = MachineSurvey {
+        server: Some("a:7".to_owned()),
+        node: Some("a:8".to_owned()),
+        registry: Some(RegistrySummary { nodes, ..RegistrySummary::default() }),
+        ..MachineSurvey::default()
+    };
+    let findings = Findings { machines: vec![machine], sources: Vec::new() };
+    let missing = Obstacle::NotNamed(vec!["c:1".to_owned()]);
+    assert_eq!(findings.check(&["b:7".to_owned()], &[]), Err(missing));
+}
