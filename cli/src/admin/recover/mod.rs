@@ -1,0 +1,152 @@
+//! `quorate recover`: founds a new cluster on the named machines, from one state.
+//!
+//! The steps are: survey, plan, check, retire, build the first state, and found. `quorate_server::recovery` makes the
+//! decisions. An interrupted run leaves only retired data behind, which the next run reads like any other source.
+//!
+//! * `machines`: the calls to the named machines.
+//! * `survey`: finds and reads the sources.
+//! * `plan`: describes what is kept and what is lost.
+
+mod machines;
+mod survey;
+mod plan;
+
+use std::time::{Duration, Instant};
+
+use quorate_admin::import::wrong_clock;
+use quorate_cli_common::address::server_address;
+use quorate_cli_common::connect::ClusterTarget;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{confirm, print_data, print_message};
+use quorate_client::ErrorKind;
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::shard::{ADDRESSES_MAX, Site};
+use quorate_protocol::time::Timestamp;
+use quorate_protocol::units::counted;
+use quorate_server::recovery::founding;
+use quorate_store::Store;
+
+use self::machines::Machines;
+use self::survey::Survey;
+use crate::args::Recover;
+use crate::sources::RETIRED;
+
+/// The time that the founders have to load the state and elect a coordinator.
+const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+const RUN_AGAIN: &str = "no data was deleted; run the same command again";
+
+pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
+    let target = ClusterTarget::with_login(&args.operator.connect)?;
+    let named = match args.machines.is_empty() {
+        true => target.addresses.clone(),
+        false => args.machines.iter().map(|it| server_address(it)).collect::<Result<_, _>>()?,
+    };
+    let machines =
+        Machines::survey(&named, &target.credentials, Instant::now() + args.operator.timeout)
+            .await?;
+    if args.delete_retired {
+        return delete_retired(&machines, args.yes).await;
+    }
+    let mut survey = Survey::take(&machines, args.from.as_deref()).await?;
+    print_data(plan::sources(&survey.findings, &machines))?;
+    survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
+    let mut kept = survey.choose()?;
+    let mut store = survey.load(kept).await?;
+    print_data(plan::describe(&survey.findings, kept, &store, &machines))?;
+    if args.dry_run {
+        print_message("this was a dry run, so nothing was changed");
+        return Ok(Code::Done);
+    }
+    confirm(args.yes, "Recover?")?;
+
+    let now = Machines::survey(&named, &target.credentials, Instant::now()).await?;
+    now.check_unchanged(&machines)?;
+    now.check_resources(store.bytes() as u64)?;
+    survey.findings.machines = now.surveys();
+    survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
+    let planned = kept.map(|index| survey.findings.sources[index].state.end);
+    let waiting = now.retire().await.map_err(|it| it.hint(RUN_AGAIN))?;
+    survey.note_retired(&now, &waiting);
+    kept = survey.choose()?;
+    if kept.map(|index| survey.findings.sources[index].state.end) != planned {
+        print_message("The data has changed since the plan.");
+        drop(store);
+        store = survey.load(kept).await?;
+        print_data(plan::describe(&survey.findings, kept, &store, &machines))?;
+        confirm(args.yes, "Continue?")
+            .map_err(|_| Failure::usage("the machines are waiting").hint(RUN_AGAIN))?;
+    }
+    found(&target, &survey, (kept, store), (&waiting, &named))
+        .await
+        .map_err(|it| it.hint(RUN_AGAIN))
+}
+
+/// Builds the first state, and starts the new cluster on machines that have retired their data.
+async fn found(
+    target: &ClusterTarget,
+    survey: &Survey,
+    (kept, mut store): (Option<usize>, Store),
+    (waiting, named): (&Machines, &[String]),
+) -> Result<Code, Failure> {
+    let findings = &survey.findings;
+    let now = Timestamp(now_ms());
+    let (jump, first) = findings.start(now);
+    if !jump.is_by_clock {
+        print_message(&wrong_clock(store.revision()));
+    }
+    let mut settings = findings.settings(kept.map(|index| &findings.sources[index]), named);
+    settings.shard = store.shard_identity().or(settings.shard);
+    let founding = founding(&waiting.surveys(), (settings, first), random);
+    let addresses = founding.servers.iter().take(ADDRESSES_MAX).cloned().collect();
+    store.start_successor(Site { cluster: founding.cluster, addresses }, first, jump.revision, now);
+    waiting.found(&founding, &mut store).await?;
+    let client = target.client_of(&waiting.server_addresses())?;
+    match client.connection().committed(AVAILABLE_TIMEOUT).await {
+        // The recovered users need not include the operator. Only a node that has loaded them can say so.
+        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
+        _ => {}
+    }
+    let keys = counted(store.keys(), "key");
+    print_message(&format!(
+        "recovered: cluster {} has {keys}, and starts at revision {}",
+        founding.cluster, jump.revision
+    ));
+    if let Some(shard) = founding.settings.shard {
+        print_message(&format!(
+            "{} is suspended; continue with `quorate shard resume {}`",
+            shard.id, shard.id.0
+        ));
+    }
+    Ok(Code::Done)
+}
+
+async fn delete_retired(machines: &Machines, yes: bool) -> Result<Code, Failure> {
+    let all =
+        || machines.all().flat_map(|it| it.survey.retired.iter().map(move |retired| (it, retired)));
+    if all().next().is_none() {
+        print_message("these machines have no retired data");
+        return Ok(Code::Done);
+    }
+    for (machine, retired) in all() {
+        let contents = retired.state.map_or("no readable state".to_owned(), |it| {
+            format!("{} at revision {}", counted(it.keys, "key"), it.end.revision)
+        });
+        print_data(format!("{}{RETIRED}{}: {contents}\n", machine.address, retired.name))?;
+    }
+    confirm(
+        yes,
+        "Delete this data permanently? `quorate status` says whether the cluster lacks any of it.",
+    )?;
+    for (machine, retired) in all() {
+        machine.delete(&retired.name).await?;
+    }
+    print_message("deleted");
+    Ok(Code::Done)
+}
+
+fn random() -> u128 {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).expect("the system gives out randomness");
+    u128::from_le_bytes(bytes)
+}

@@ -1,0 +1,139 @@
+//! Describes a recovery to the operator.
+
+use quorate_cli_common::data::time;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::table;
+use quorate_protocol::units::counted;
+use quorate_server::recovery::{Findings, Obstacle, Source};
+use quorate_store::Store;
+
+use super::machines::Machines;
+
+/// Lists the sources, and the machines that have not answered.
+pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {
+    let mut rows = vec![["SOURCE", "CLUSTER", "KEYS", "REVISION", "LAST WRITE"].map(String::from)];
+    for Source { name, state, .. } in &findings.sources {
+        let last = state.last_write.map_or("-".to_owned(), time::local);
+        let damage = if state.is_intact { "" } else { " (has lost data)" };
+        let (cluster, revision) = (state.end.cluster.to_string(), state.end.revision.to_string());
+        rows.push([
+            name.clone(),
+            cluster,
+            state.keys.to_string(),
+            revision,
+            format!("{last}{damage}"),
+        ]);
+    }
+    let silent =
+        machines.silent.iter().map(|(address, why)| format!("{address} has not answered: {why}\n"));
+    [table(&rows)].into_iter().chain(silent).collect()
+}
+
+pub(super) fn refusal(obstacle: Obstacle, named: &[String]) -> Failure {
+    let unchanged = |why: &str| Failure::refused(format!("nothing was changed: {why}"));
+    match obstacle {
+        Obstacle::NotNamed(others) => {
+            let (named, others) = (named.join(" "), others.join(" "));
+            unchanged(&format!("these machines belong to the cluster, but were not named: {others}")).hint(format!(
+                "to test a backup, start the test machines with their own --cluster list instead. To REPLACE this cluster, \
+                 name all its machines, even lost ones; they give up their data: `quorate recover {named} {others}`"
+            ))
+        }
+        Obstacle::NoServer => unchanged("no server has answered").hint("start one, and name its address too"),
+        Obstacle::NoNode => unchanged("no node has answered").hint("start the nodes, and name their addresses too"),
+        Obstacle::NotNeeded(cluster) => {
+            unchanged("the cluster is available, or can become so with these machines").hint(format!(
+                "see `quorate status`, and replace lost machines with `quorate machine replace`. To give up the \
+                 cluster all the same, for example because its disks were rolled back, add --force {cluster}"
+            ))
+        }
+    }
+}
+
+/// Says what the new cluster keeps, and what it loses.
+pub(super) fn describe(
+    findings: &Findings,
+    kept: Option<usize>,
+    store: &Store,
+    machines: &Machines,
+) -> String {
+    let empty = Source::default();
+    let source = kept.map_or(&empty, |index| &findings.sources[index]);
+    let mut lines = vec![String::new()];
+    lines.push(match kept {
+        Some(_) => format!(
+            "Keep {}: {} at revision {}.",
+            source.name,
+            counted(source.state.keys, "key"),
+            source.state.end.revision
+        ),
+        None => "Start without any keys or users.".to_owned(),
+    });
+    lines.extend(losses(findings, source, store, kept.is_some()));
+    let unread: Vec<_> = store
+        .cursors()
+        .into_iter()
+        .filter(|it| it.behind > 0)
+        .map(|it| it.cursor.name.to_string())
+        .collect();
+    lines.push("The history of old values is dropped. Watches end, and locks and leases expire after their TTL.".to_owned());
+    if !unread.is_empty() {
+        lines.push(format!(
+            "The readers of these cursors lose the changes that they have not read: {}.",
+            unread.join(", ")
+        ));
+    }
+    let founders: Vec<_> = machines.founders().map(|it| it.address.as_str()).collect();
+    let nodes = machines.founders().filter(|it| it.survey.node.is_some()).count();
+    lines.push(format!(
+        "A new cluster starts on {}, and stores each write on {} until more machines join. Their old data is set \
+         aside, not deleted.",
+        founders.join(", "),
+        counted(nodes / 2 + 1, "machine")
+    ));
+    let silent: Vec<_> = machines.silent.iter().map(|(address, _)| address.as_str()).collect();
+    if !silent.is_empty() {
+        lines.push(format!(
+            "These machines have not answered: {}. When they return, they set their data aside if it is of a cluster \
+             listed above. Otherwise they continue their own cluster, so empty them first.",
+            silent.join(", ")
+        ));
+    }
+    if kept.is_none() || !findings.loses_nothing(source) {
+        lines.push(
+            "Nothing can stop a majority of the old machines that does not reach the new cluster, so make sure that \
+             they are down."
+                .to_owned(),
+        );
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+fn losses(findings: &Findings, kept: &Source, store: &Store, has_source: bool) -> Vec<String> {
+    if has_source && findings.loses_nothing(kept) {
+        return vec!["No write is lost, unless the disks themselves were rolled back: every node has answered intact.".to_owned()];
+    }
+    let lost = |other: &Source| {
+        let after = if has_source {
+            kept.lacks(other)?
+        } else {
+            other.state.has_writes.then(Default::default)?
+        };
+        let Source { name, state, .. } = other;
+        Some(match after < state.end.revision {
+            true => {
+                format!("LOST: revisions {} to {} of {name}.", after.next(), state.end.revision)
+            }
+            false => format!("LOST: any later writes of {name}."),
+        })
+    };
+    // Later entries of the source may never have been committed, and others may have been in their place.
+    let committed = kept.state.committed;
+    let time =
+        store.time_at(committed).map_or_else(String::new, |at| format!(" ({})", time::local(at)));
+    let unseen = format!(
+        "MAY BE LOST: writes after revision {committed}{time} that only other machines stored, including changes to \
+         passwords and revocations. If you have a later backup, use --from."
+    );
+    findings.sources.iter().filter_map(lost).chain([unseen]).collect()
+}
