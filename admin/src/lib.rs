@@ -1,5 +1,5 @@
 //! The administration library: the procedures behind `quorate status`, `machine`, `user`, `certs`, `backup` and
-//! `restore`.
+//! `import`.
 //!
 //! * `operator`: RPCs to individual servers and nodes.
 //! * `access`: reads and changes users and roles.
@@ -10,7 +10,7 @@
 //! * `usage`: adds quota usage and the most expensive users to a status report.
 //! * [`certificates`]: the certificate authority of a cluster.
 //! * [`backup`]: defines the backup format and takes backups.
-//! * [`restore`]: writes a backup to a cluster.
+//! * [`import`]: writes a backup to a cluster.
 //! * [`shards`]: runs a step on each shard.
 //! * [`json`]: the shared parts of JSON output.
 //! * `error`, `progress`: the errors and progress reports of these procedures.
@@ -27,7 +27,7 @@ pub mod quotas;
 mod usage;
 pub mod certificates;
 pub mod backup;
-pub mod restore;
+pub mod import;
 pub mod shards;
 pub mod json;
 mod error;

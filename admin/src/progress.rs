@@ -5,6 +5,6 @@ pub trait Progress: Sync {
     /// Reports a finished step or a notice for the operator. `text` is one human-readable sentence.
     fn message(&self, text: &str);
 
-    /// Reports that a restore has written `done` of `all` keys.
+    /// Reports that an import has written `done` of `all` keys.
     fn keys_written(&self, _done: u64, _all: u64) {}
 }

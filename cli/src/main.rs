@@ -23,6 +23,7 @@ mod demo;
 mod bench;
 mod trace;
 mod ledger;
+mod sources;
 mod wildcard;
 mod args;
 
@@ -30,7 +31,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 
-use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
+use admin::{certs, doctor, machine, recover, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, UpgradeCommand, invocation};
 use data::{backup, running};
 use quorate_cli_common::args::ConnectArgs;
@@ -118,10 +119,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             client(&operator.connect, upgrade::finish(&operator))
         }
         Command::Purge(args) => client(&args.operator.connect, admin::purge::purge(&args)),
-        Command::Rebuild(args) => client(&args.operator.connect.clone(), recovery::rebuild(args)),
-        Command::AbandonData { yes, operator } => {
-            client(&operator.connect, recovery::abandon_data(yes, &operator))
-        }
+        Command::Recover(args) => client(&args.operator.connect.clone(), recover::recover(args)),
         Command::Settings(args) => client(&args.connect.clone(), settings::settings(args)),
     }
 }

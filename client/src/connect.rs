@@ -57,8 +57,10 @@ impl ConnectOptions {
     ) -> Result<(Router, Duration), ConnectError> {
         let tls = self.tls.as_deref().map(Tls::open).transpose();
         let tls = tls.map_err(|error| ConnectError::Tls(error.to_string()))?;
-        let router =
-            Router::open(addresses, Credentials { tls, login: self.login, is_machine: false })?;
+        let router = Router::open(
+            addresses,
+            Credentials { tls, login: self.login, ..Credentials::default() },
+        )?;
         let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
         if !self.is_lazy {
             router.connection().discover(timeout, self.timeout.unwrap_or(REFUSALS_TIMEOUT)).await?;

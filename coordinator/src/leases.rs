@@ -75,6 +75,7 @@ impl Leases {
                 return KeepAliveReply::Failed(CommandError::LeaseIsTtl { lease: id });
             }
             (Some(deadline), None) => deadline,
+            _ if renew && store.is_inherited(id) => return KeepAliveReply::Gone,
             (_, Some(lease)) if !lease.is_ending => {
                 if renew {
                     self.by_expiry.remove(&(lease.expires, id));

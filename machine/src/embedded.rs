@@ -49,7 +49,8 @@ impl RunningMachine {
         join(self.thread)
     }
 
-    /// Blocks until the machine ends by itself, because it has failed or was removed from its cluster.
+    /// Blocks until the machine ends by itself, because it has failed or was removed from its cluster. After
+    /// [`Error::Restart`], which `quorate recover` causes, start the machine again.
     pub fn wait(self) -> Result<(), Error> {
         join(self.thread)
     }

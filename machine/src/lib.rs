@@ -10,6 +10,7 @@
 //! * `node`, `server`: run those two roles.
 //! * `layer`: the interface for optional layers; `gateways`: the ports for HTTP and etcd's API.
 //! * `relay`: the thread that connects clients to other machines.
+//! * `keeper`: the thread that lets `quorate recover` read, retire and replace the data.
 //!
 //! This crate parses no arguments, and depends on no layer. It never restarts a thread: if one dies, the machine ends
 //! with an error, and if one hangs, `/readyz` fails.
@@ -22,10 +23,11 @@ mod server;
 mod layer;
 mod gateways;
 mod relay;
+mod keeper;
 
 pub use embedded::RunningMachine;
 pub use layer::{Assembly, Layer};
 pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
-pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError};
+pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError, exec_again};
 pub use standalone::{Node, Observer, Server};

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_PORT;
+use quorate_node::shell::offline::disk_in;
 use quorate_process::port::{Port, with_port};
 use quorate_process::{Error, Options, Process, ProcessMode, Role, Stop};
 use quorate_protocol::access::Principal;
@@ -15,6 +16,7 @@ use quorate_protocol::view::node_beside;
 use quorate_server::shell::state_file::{self, StateFileError};
 
 use crate::embedded::RunningMachine;
+use crate::keeper::{Home, Keeper, Layout, Roles};
 use crate::node::{self, NodeOptions, NodePlacement, advertised};
 use crate::relay;
 use crate::server::{self, ServerThread};
@@ -87,6 +89,13 @@ impl Machine {
         let mut servers = vec![address.clone()];
         servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let own_node = (!self.witness).then(|| node_address.clone());
+        let home = Home { dir: data.clone(), layout: Layout::Machine };
+        let roles = Roles {
+            server: Some(address.clone()),
+            node: own_node.clone(),
+            configured: cluster.clone(),
+        };
+        let keeper = Keeper::start(&process, home, roles)?;
         let relay = self.relay.then(|| relay::start(&process, &port, servers.clone(), own_node));
         let relay = relay.transpose()?.flatten();
         let config = quorate_server::Config {
@@ -100,6 +109,8 @@ impl Machine {
             has_node: !self.witness,
             zone: self.zone,
             relay: relay.clone(),
+            keeper: Some(keeper.inbox()),
+            has_retired_data: keeper.has_retired_data(),
         };
         // `deploy/systemd/quorate-restart` reads the address from this text.
         process.set_status(&format!("at {address}"));
@@ -120,6 +131,7 @@ impl Machine {
             servers,
             data: data.join("node"),
             relay,
+            keeper,
         };
         // Open both ports before the server may create a cluster.
         let node_port = Port::open(&node_listen, "--listen")?;
@@ -194,7 +206,5 @@ pub fn check_ports(servers: &[String]) -> Result<(), Error> {
 /// Returns the cluster that a node's directory belongs to. If the directory cannot be read, the node reports the error
 /// when it starts.
 fn cluster_of_node(node: &Path) -> Option<ClusterId> {
-    let text = std::fs::read_to_string(node.join("node")).ok()?;
-    let (_, identity) = quorate_node::shell::identity::parse(&text).ok()?;
-    identity.map(|(cluster, _)| cluster)
+    Some(disk_in(node)?.cluster).filter(|cluster| *cluster != ClusterId::default())
 }

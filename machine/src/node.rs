@@ -11,6 +11,7 @@ use quorate_transport::relay::forward::Relay;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
 
 use crate::gateways;
+use crate::keeper::Keeper;
 use crate::layer::{Additions, Assembly, Layer};
 
 /// The options of a node or an observer.
@@ -61,6 +62,7 @@ pub(crate) struct NodePlacement {
     pub(crate) servers: Vec<String>,
     pub(crate) data: PathBuf,
     pub(crate) relay: Option<Relay>,
+    pub(crate) keeper: Keeper,
 }
 
 /// Starts the layers and the gateways, and runs the node until it ends. `adapt_stop` may add other reasons for a
@@ -72,7 +74,8 @@ pub(crate) fn run(
     options: NodeOptions,
     adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
 ) -> Result<(), Error> {
-    let NodePlacement { is_observer, address, public_address, servers, data, relay } = placement;
+    let NodePlacement { is_observer, address, public_address, servers, data, relay, keeper } =
+        placement;
     let cluster = KnownCluster::with_credentials(Credentials::machine(process.tls()));
     // Also allow the machines' own host names, because the operator chose those too.
     let own_names = servers.iter().chain([&address]).chain(&public_address);
@@ -89,6 +92,7 @@ pub(crate) fn run(
         relay: relay.clone(),
         added: Additions::default(),
     };
+    keeper.attach(&assembly.node);
     for layer in options.layers {
         layer.start(&mut assembly)?;
     }
@@ -111,16 +115,26 @@ pub(crate) fn run(
         // An observer never coordinates, so it needs no shard recovery task.
         may_be_shard: added.may_be_shard || is_observer,
         relay,
+        keeper: Some(keeper.inbox()),
     };
+    let is_leaving = keeper.is_leaving();
     process.serve(if is_observer { "observer" } else { "node" }, port.bound, |stop| {
         let stop = adapt_stop(stop);
+        let mut must_stop = is_leaving.clone();
         let stop = Box::pin(async move {
-            stop.await;
+            tokio::select! {
+                () = stop => {}
+                true = async { must_stop.wait_for(|it| *it).await.is_ok() }, if is_observer => {}
+            }
             for work in added.before_stop {
                 work.await;
             }
         });
-        run_until(config, is_observer, port, stop)
+        async move {
+            let bound = port.bound;
+            run_until(config, is_observer, port, stop).await?;
+            if is_observer && *is_leaving.borrow() { Err(Error::Restart(bound)) } else { Ok(()) }
+        }
     })
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use quorate_process::{Error, Options, Process, ProcessMode, Role};
 use quorate_protocol::access::Principal;
-use quorate_protocol::ids::ClusterId;
 
+use crate::keeper::{Home, Keeper, Layout, Roles};
 use crate::node::{self, NodeOptions, NodePlacement, advertised};
 use crate::{relay, server};
 
@@ -18,8 +18,6 @@ pub struct Server {
     pub address: Option<String>,
     /// The servers of a new cluster, including this one. Empty if this is the only one.
     pub cluster: Vec<String>,
-    /// Create no cluster, but wait for `quorate rebuild`.
-    pub rebuild: bool,
     pub data: PathBuf,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
@@ -31,18 +29,18 @@ pub struct Server {
 impl Server {
     /// Runs the server on this thread until it stops.
     pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
-        let Self { listen, address, mut cluster, rebuild, data, alphanumeric, relay, options } =
-            self;
+        let Self { listen, address, cluster, data, alphanumeric, relay, options } = self;
         let known_as = address.clone().unwrap_or_else(|| listen.clone());
-        if rebuild && cluster.is_empty() {
-            cluster.push(known_as.clone());
-        }
         let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
         let address = address.unwrap_or_else(|| port.bound.to_string());
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
         let relay =
             relay.then(|| relay::start(&process, &port, servers, None)).transpose()?.flatten();
+        let home = Home { dir: data.clone(), layout: Layout::Server };
+        let roles =
+            Roles { server: Some(address.clone()), node: None, configured: cluster.clone() };
+        let keeper = Keeper::start(&process, home, roles)?;
         let config = quorate_server::Config {
             data,
             tls: process.tls(),
@@ -50,11 +48,12 @@ impl Server {
             alphanumeric,
             address,
             servers: cluster,
-            // Any id here prevents the server from creating a new cluster.
-            node_cluster: rebuild.then(ClusterId::default),
+            node_cluster: None,
             has_node: false,
             zone: None,
             relay,
+            keeper: Some(keeper.inbox()),
+            has_retired_data: keeper.has_retired_data(),
         };
         server::run_alone(process, &config, port)
     }
@@ -93,7 +92,11 @@ impl Node {
         let address = address_of(port.bound)?;
         let relay =
             relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
+        let home = Home { dir: data.clone(), layout: Layout::Node };
+        let roles =
+            Roles { server: None, node: Some(address.clone()), configured: servers.clone() };
         let placement = NodePlacement {
+            keeper: Keeper::start(&process, home, roles)?,
             is_observer: false,
             address,
             public_address: advertised(node.public_address.as_deref(), port.bound.port())?,
@@ -127,7 +130,10 @@ impl Observer {
         let (mut process, port) = Process::start(&role, mode, options, |bound| {
             Ok(advertised(public.as_deref(), bound.port())?.unwrap_or_else(|| bound.to_string()))
         })?;
+        let home = Home { dir: data.clone(), layout: Layout::Node };
+        let roles = Roles { configured: machines.clone(), ..Roles::default() };
         let placement = NodePlacement {
+            keeper: Keeper::start(&process, home, roles)?,
             is_observer: true,
             address: port.bound.to_string(),
             public_address: advertised(public.as_deref(), port.bound.port())?,

@@ -15,7 +15,7 @@
 //! delay the log's syncs. For the same reason, the old checkpoint is freed incrementally.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -31,7 +31,7 @@ use crate::log::error::OpenError;
 use crate::log::files::Files;
 use crate::log::recover::{check_disk, io_error};
 
-const NAME: &str = "checkpoint";
+pub(crate) const NAME: &str = "checkpoint";
 const MAGIC: &[u8; 8] = b"quorckp2";
 const MAGIC_OF_1X: &[u8; 8] = b"quorckp1";
 const HEADER_BYTES: usize = 28;
@@ -65,33 +65,52 @@ fn open_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<File>, OpenE
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
+    check_header(&name, &mut &file, disk_id)?;
+    Ok(Some(file))
+}
+
+fn check_header(
+    name: &str,
+    from: &mut impl Read,
+    disk_id: Option<DiskId>,
+) -> Result<(), OpenError> {
+    let failed = |source| io_error(name, source);
     let damaged = |why: &str| OpenError::Damaged(format!("{name} is damaged: {why}"));
     let mut head = Vec::new();
-    (&file).take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
+    from.take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     if owner(head, MAGIC_OF_1X).is_some() {
         let why = format!("{name} belongs to Quorate 1.x, and this release cannot use it");
         return Err(OpenError::Foreign(format!("{why}; {MOVE_FROM_1X}")));
     }
     let found = owner(head, MAGIC).ok_or_else(|| damaged("its header is damaged"))?;
-    check_disk(&name, found, disk_id.unwrap_or(found))?;
-    Ok(Some(file))
+    check_disk(name, found, disk_id.unwrap_or(found))
 }
 
 /// Loads a checkpoint file. Returns `None` if the file does not exist. If `disk_id` is given, the checkpoint must
 /// belong to that disk.
 pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, OpenError> {
     let Some(file) = open_file(path, disk_id)? else { return Ok(None) };
-    let name = path.display().to_string();
-    let failed = |source| io_error(&name, source);
+    load_parts(&path.display().to_string(), file).map(Some)
+}
+
+/// Loads a checkpoint that is read from elsewhere.
+pub fn load_from(mut from: impl Read, disk_id: DiskId) -> Result<Store, OpenError> {
+    check_header(NAME, &mut from, Some(disk_id))?;
+    load_parts(NAME, from)
+}
+
+/// Loads the parts of a snapshot. `name` is for messages.
+pub fn load_parts(name: &str, mut from: impl Read) -> Result<Store, OpenError> {
+    let failed = |source| io_error(name, source);
     let damaged = |why: BadSnapshot| OpenError::Damaged(format!("{name} is damaged: {why}"));
     let mut loading = Loading::default();
     let mut part = Vec::with_capacity(READ_BYTES);
-    while (&file).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
+    while (&mut from).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
         loading.take(&part).map_err(damaged)?;
         part.clear();
     }
-    loading.finish().map(Some).map_err(damaged)
+    loading.finish().map_err(damaged)
 }
 
 /// Renames the newest checkpoint, so that it is never used again. Returns its new path, if there was one.

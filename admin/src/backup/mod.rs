@@ -1,10 +1,9 @@
 //! The backup format: all keys at one revision, as JSON Lines.
 //!
 //! ```text
-//! {"quorate_backup":2,"revision":R}
-//! {"cursor":"c",...}                       in a backup of all keys: one line for each cursor
+//! {"quorate_backup":2,"revision":R,"source":{...}}   with the cluster, its predecessors and the time
 //! {"key":"k","value":"v",...}              one line for each key, in key order
-//! {"system":"user/ann","value_base64":"..."}   in an administrator's backup of all keys: users and roles,
+//! {"system":{"key_base64":"...",...}}      in an administrator's backup of all keys: users, cursors and MQTT sessions,
 //! {"settings":{...},"revoked":[...]}       the settings, and the revoked certificates of machines and of root
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
@@ -14,9 +13,8 @@
 //! Its first line lists their ranges in the field `unavailable`.
 //!
 //! A key with headers has the field `headers_base64`. A key with a TTL has `ttl_ms`. A key with a lease has `lease`
-//! too, and is omitted if the lease's TTL is unknown. Format 1, which releases 1.x could write, is a subset of format 2.
+//! too, and is omitted if the lease's TTL is unknown. Releases 1.x wrote no `source`, and other lines for users and cursors.
 
-mod cursors;
 mod writer;
 mod partial;
 mod reader;
@@ -26,25 +24,28 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
-use quorate_protocol::command::{Cursor, Get, Item, Range};
-use quorate_protocol::ids::{LeaseId, Revision, ShardId};
+use quorate_protocol::access::Denial;
+use quorate_protocol::command::{Get, Item, Range};
+use quorate_protocol::ids::{ClusterId, LeaseId, Revision, ShardId};
+use quorate_protocol::lineage::Lineage;
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{LEASES_MAX, Refused};
-use quorate_protocol::time::Millis;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
+use quorate_transport::dial::stub::within;
 use serde::Serialize;
 use serde_json::Value as Json;
 
 use quorate_client::Error;
-use quorate_client::router::{Cut, Leases, Listing, ReadOptions, Router};
+use quorate_client::router::{Cut, Leases, Level, Listing, ReadOptions, Router};
 
 use crate::Operator;
 use crate::json::to_json;
 
-pub use cursors::select_cursors;
-pub use reader::{BackupReader, BadBackup};
-pub use writer::BackupWriter;
+pub use reader::{BackupReader, BadBackup, SavedKey};
+pub use writer::{BackupWriter, system_range};
 
 /// The minimum timeout for reading the settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -143,7 +144,7 @@ pub struct Backup {
     is_plain: bool,
     has_all_keys: bool,
     has_users: bool,
-    has_settings: bool,
+    settings: Option<Settings>,
 }
 
 /// The time to live of each lease.
@@ -158,16 +159,13 @@ enum BackupStage {
     Done,
 }
 
-/// The contents of a backup other than keys.
-#[derive(Debug, Default)]
-pub struct BackupSetup {
-    /// Users, roles, and whether access control is on.
-    pub access: Vec<AccessChange>,
-    /// Each setting with its value.
-    pub settings: Vec<(String, String)>,
-    /// The revoked certificates of machines and of root.
-    pub revoked: Vec<Serial>,
-    pub cursors: Vec<Cursor>,
+/// The cluster that a backup was taken from. For several shards, that is the first shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Provenance {
+    /// Zero in a backup of release 1.x.
+    pub cluster: ClusterId,
+    pub lineage: Lineage,
+    pub time: Timestamp,
 }
 
 impl Backup {
@@ -188,7 +186,7 @@ impl Backup {
             writer: BackupWriter::default(),
             is_plain: false,
             has_users: false,
-            has_settings: false,
+            settings: None,
         }
     }
 
@@ -266,7 +264,7 @@ impl Backup {
         let Some(items) = items else {
             // In a sharded cluster, read the current users of the first shard.
             let at = self.revision.filter(|_| self.listing.cut().is_none());
-            let users = Get { at, ..Get::system(SystemKey::all()) };
+            let users = Get { at, ..Get::system(system_range()) };
             self.listing = Listing::new(
                 self.setup_source(),
                 users,
@@ -281,15 +279,34 @@ impl Backup {
         };
         if is_first && !self.is_plain {
             let ttls = self.read_leases().await?;
-            let cursors = match self.has_all_keys {
-                true => cursors::read(&self.shards()?).await?,
-                false => Vec::new(),
-            };
-            self.writer.begin(&self.as_of(), ttls, &cursors);
+            let provenance = self.read_settings().await?;
+            self.writer.begin(&self.as_of(), &provenance, ttls);
         }
         self.read_other_leases(&items).await?;
         self.writer.keys(&items);
         Ok(())
+    }
+
+    /// Reads the settings from the registry or, if that has no leader, from a node.
+    async fn read_settings(&mut self) -> Result<Provenance, Error> {
+        let source = self.setup_source();
+        let first = source
+            .shard(ShardId::FIRST)
+            .ok()
+            .filter(|_| self.setup_source.is_none() && self.has_all_keys);
+        let first = first.unwrap_or_else(|| source.clone());
+        let timeout = self.settings_timeout();
+        let settings = match Operator::new(&first).settings(timeout).await {
+            Ok(settings) => settings,
+            Err(_) => *first.calls(Level::Stale).settings(within(timeout)).await?,
+        };
+        let lineage = settings.lineage.clone();
+        self.settings = Some(settings);
+        Ok(Provenance {
+            cluster: first.connection().links().cluster(),
+            lineage,
+            time: Timestamp(now_ms()),
+        })
     }
 
     /// Returns a client for each shard that holds some of the keys.
@@ -342,18 +359,11 @@ impl Backup {
 
     async fn next_users(&mut self) -> Result<(), Error> {
         match self.listing.next().await {
-            Ok(Some(items)) => self.writer.users(&items),
+            Ok(Some(items)) => self.writer.system(&items),
             Ok(None) => {
                 self.stage = BackupStage::End;
                 self.has_users = true;
-                // Each shard has its own settings. A backup contains those of the first shard.
-                let source = self.setup_source();
-                let first = source.shard(ShardId::FIRST).unwrap_or_else(|_| source.clone());
-                if let Ok(settings) = Operator::new(&first).settings(self.settings_timeout()).await
-                {
-                    self.has_settings = true;
-                    self.writer.settings(&settings);
-                }
+                self.settings.iter().for_each(|settings| self.writer.settings(settings));
             }
             Err(Error::Refused(Refused::Denied(Denial::NoPermission { .. })))
                 if self.listing.first().is_none() =>
@@ -382,17 +392,11 @@ impl Backup {
         }
     }
 
-    /// Returns whether the completed backup contains the users and roles. Only an administrator's backup of all keys
-    /// does.
+    /// Returns whether the completed backup contains the users and the settings. Only an administrator's backup of all
+    /// keys does.
     #[must_use]
     pub fn has_users(&self) -> bool {
         self.has_users
-    }
-
-    /// Returns whether the backup contains the settings. They are missing if the registry has no leader.
-    #[must_use]
-    pub fn has_settings(&self) -> bool {
-        self.has_settings
     }
 
     /// Returns the number of keys backed up so far.
@@ -416,10 +420,10 @@ mod tests {
     fn a_backup_of_several_shards_names_no_single_revision() {
         let as_of = AsOf::Shards([(ShardId(1), Revision(9)), (ShardId(3), Revision(4))].into());
         let mut writer = BackupWriter::default();
-        writer.begin(&as_of, Ttls::new(), &[]);
+        writer.begin(&as_of, &Provenance::default(), Ttls::new());
         writer.end();
         let lines = writer.take_lines();
-        assert!(lines.starts_with(br#"{"quorate_backup":2,"revisions":{"1":9,"3":4}}"#));
+        assert!(lines.starts_with(br#"{"quorate_backup":2,"revisions":{"1":9,"3":4},"#));
         let mut reader = BackupReader::new(&lines[..]);
         assert!(reader.next_key().unwrap().is_none());
         assert_eq!((reader.as_of().highest(), reader.as_of()), (Revision(9), as_of));

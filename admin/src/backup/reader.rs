@@ -2,15 +2,19 @@
 
 use std::io::{self, BufRead};
 
-use quorate_protocol::access::AccessChange;
-use quorate_protocol::command::{Lifetime, Put, Range};
-use quorate_protocol::ids::Revision;
+use quorate_protocol::command::{CursorName, Item, Range};
+use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::lineage::{Lineage, Predecessor};
 use quorate_protocol::record::Key;
-use quorate_protocol::time::Millis;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::{Millis, Timestamp};
 use serde_json::Value as Json;
 
-use super::{AsOf, BackupSetup, Ttls, cursors};
+use super::{AsOf, Provenance};
 use crate::json::{put_from_json, take_bytes, take_range};
+
+/// A setting that backups of release 1.x have, and this release does not.
+const REMOVED_SETTING: &str = "client_rate";
 
 /// Reads a backup.
 #[derive(Debug)]
@@ -19,10 +23,19 @@ pub struct BackupReader<R> {
     line: u64,
     checksum: u32,
     as_of: Option<AsOf>,
+    provenance: Provenance,
     keys: u64,
-    setup: BackupSetup,
-    ttls: Ttls,
+    settings: Option<Settings>,
     missing: Vec<Range>,
+}
+
+/// A key of a backup.
+#[derive(Debug)]
+pub struct SavedKey {
+    /// For a key with a TTL, `lease` is not set.
+    pub item: Item,
+    /// The TTL of the key's lease.
+    pub lease_ttl: Option<Millis>,
 }
 
 /// The reason why a backup cannot be used.
@@ -52,15 +65,24 @@ pub enum BadBackup {
 impl<R: BufRead> BackupReader<R> {
     /// Creates a reader for the backup in `from`.
     pub fn new(from: R) -> Self {
-        let (setup, ttls) = Default::default();
-        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls, missing: Vec::new() }
+        let provenance = Provenance::default();
+        Self {
+            from,
+            line: 0,
+            checksum: 0,
+            as_of: None,
+            provenance,
+            keys: 0,
+            settings: None,
+            missing: Vec::new(),
+        }
     }
 
-    /// Returns the write that restores the next key, or `None` at the end of a complete backup.
+    /// Returns the next key, which may be a system key. Returns `None` at the end of a complete backup.
     ///
     /// # Errors
     /// Fails if the backup is corrupt or truncated.
-    pub fn next_key(&mut self) -> Result<Option<Put>, BadBackup> {
+    pub fn next_key(&mut self) -> Result<Option<SavedKey>, BadBackup> {
         let mut text = Vec::new();
         loop {
             text.clear();
@@ -81,6 +103,7 @@ impl<R: BufRead> BackupReader<R> {
                 let missing =
                     fields["unavailable"].as_array().into_iter().flatten().map(take_range);
                 self.missing = missing.collect::<Option<_>>().ok_or(BadBackup::Foreign)?;
+                self.provenance = provenance_of(&fields["source"]).unwrap_or_default();
                 self.checksum = crc32c::crc32c(&text);
                 continue;
             }
@@ -99,32 +122,50 @@ impl<R: BufRead> BackupReader<R> {
                 };
             }
             self.checksum = crc32c::crc32c_append(self.checksum, &text);
-            if !fields["cursor"].is_null() {
-                let cursor = cursors::of_line(&fields);
-                self.setup.cursors.push(cursor.ok_or_else(|| damaged("has an invalid cursor"))?);
+            if !fields["settings"].is_null() {
+                self.settings =
+                    Some(settings_of(&fields).ok_or_else(|| damaged("has invalid settings"))?);
                 continue;
             }
-            if !fields["system"].is_null() || !fields["settings"].is_null() {
-                self.setup.add(&fields).ok_or_else(|| damaged("has invalid users or settings"))?;
-                continue;
-            }
-            self.keys += 1;
-            let put = put_from_json(&fields).ok_or_else(|| damaged("has no key or no value"))?;
-            let Some(lease) = fields["lease"].as_str() else {
-                let lifetime = Lifetime::of_ttl(fields["ttl_ms"].as_u64().map(Millis));
-                return Ok(Some(Put { lifetime, ..put }));
-            };
-            let lease = lease.parse().ok().zip(fields["ttl_ms"].as_u64());
-            let (lease, ttl) = lease.ok_or_else(|| damaged("has an invalid lease"))?;
-            self.ttls.insert(lease, Millis(ttl));
-            return Ok(Some(put.with_lease(lease)));
+            let saved =
+                self.saved_key(&fields).ok_or_else(|| damaged("has no valid key and value"))?;
+            self.keys += u64::from(!saved.item.key.is_system());
+            return Ok(Some(saved));
         }
     }
 
-    /// Returns the leases of the keys read so far.
+    fn saved_key(&self, line: &Json) -> Option<SavedKey> {
+        let fields = if line["system"].is_object() { &line["system"] } else { line };
+        // Releases 1.x named users and cursors in other ways.
+        let old_key = match (line["system"].as_str(), line["cursor"].as_str()) {
+            (Some(path), _) => Some(Key::system(&[path])),
+            (_, Some(name)) => Some(name.parse::<CursorName>().ok()?.key()),
+            _ => None,
+        };
+        let (key, value, headers) = match old_key {
+            Some(key) => (key, take_bytes(fields, "value")?.into(), Default::default()),
+            None => {
+                put_from_json(fields).and_then(|put| Some((put.key, put.value?, put.headers)))?
+            }
+        };
+        let revision = |name: &str| fields[name].as_u64().map_or(self.as_of().highest(), Revision);
+        let ttl = fields["ttl_ms"].as_u64().map(Millis);
+        let (lease, ttl, lease_ttl) = match fields["lease"].as_str() {
+            Some(lease) => (lease.parse().ok()?, None, Some(ttl?)),
+            None => (LeaseId::NONE, ttl, None),
+        };
+        let (created, modified) = (revision("created"), revision("revision"));
+        let time = self.provenance.time;
+        Some(SavedKey {
+            item: Item { key, value, headers, created, modified, changes: 1, lease, ttl, time },
+            lease_ttl,
+        })
+    }
+
+    /// Returns the backup's cluster. Valid once the first key has been read.
     #[must_use]
-    pub fn ttls(&self) -> &Ttls {
-        &self.ttls
+    pub fn provenance(&self) -> &Provenance {
+        &self.provenance
     }
 
     /// Returns the point in time of the backup. Valid once the first key has been read.
@@ -139,34 +180,41 @@ impl<R: BufRead> BackupReader<R> {
         &self.missing
     }
 
-    /// Returns the cursors, users and settings. Call this after all keys have been read.
+    /// Returns the settings, if the backup has them. Call this after all keys have been read.
     #[must_use]
-    pub fn into_setup(self) -> BackupSetup {
-        self.setup
+    pub fn settings(&self) -> Option<Settings> {
+        let lineage = self.provenance.lineage.clone();
+        self.settings.clone().map(|settings| Settings { lineage, ..settings })
     }
 
-    /// Returns the number of keys read so far.
+    /// Returns the number of keys read so far, without system keys.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 }
 
-impl BackupSetup {
-    /// Adds the contents of one backup line. Returns `None` if the line is invalid.
-    fn add(&mut self, fields: &Json) -> Option<()> {
-        if let Some(path) = fields["system"].as_str() {
-            let key = [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into();
-            self.access
-                .push(AccessChange::Restore { key, value: take_bytes(fields, "value")?.into() });
-            return Some(());
-        }
-        for (name, value) in fields["settings"].as_object()? {
-            self.settings.push((name.clone(), value.as_str()?.to_owned()));
-        }
-        for serial in fields["revoked"].as_array()? {
-            self.revoked.push(serial.as_str()?.parse().ok()?);
-        }
-        Some(())
+fn provenance_of(source: &Json) -> Option<Provenance> {
+    let mut lineage = Lineage::default();
+    for pair in source["predecessors"].as_array()? {
+        let cluster = pair[0].as_str()?.parse().ok()?;
+        lineage.add(Predecessor {
+            cluster,
+            revision: Revision(pair[1].as_u64()?),
+            ..Predecessor::default()
+        });
     }
+    let cluster = source["cluster"].as_str()?.parse().ok()?;
+    Some(Provenance { cluster, lineage, time: Timestamp(source["time_ms"].as_u64()?) })
+}
+
+fn settings_of(fields: &Json) -> Option<Settings> {
+    let rows = fields["settings"].as_object()?.iter().filter(|(name, _)| *name != REMOVED_SETTING);
+    let rows = rows.map(|(name, value)| Some((name.as_str(), value.as_str()?)));
+    let mut settings = Settings::default();
+    settings.set_all(rows.collect::<Option<Vec<_>>>()?).ok()?;
+    for serial in fields["revoked"].as_array()? {
+        settings.revoke(serial.as_str()?.parse().ok()?).ok()?;
+    }
+    Some(Settings { version: 1, ..settings })
 }

@@ -2,21 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::SystemKey;
-use quorate_protocol::command::{Cursor, Item, Range};
+use quorate_protocol::command::{Item, Range};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::settings::Settings;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::{AsOf, Ttls};
+use super::{AsOf, Provenance, Ttls};
 use crate::json::{RangeFields, item_json, to_json};
 
 /// The format that this release writes.
 const FORMAT: u32 = 2;
+
+/// Returns the system keys that a backup contains: those of access control, of cursors and of layers.
+#[must_use]
+pub fn system_range() -> Range {
+    Range::Span(Key::system(&[]), Range::prefix(&Key::LAYER_PREFIX.into()).end())
+}
 
 /// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
 /// [`keys`](Self::keys) produces an export.
@@ -36,15 +40,23 @@ struct FirstLine<'a> {
     quorate_backup: u32,
     #[serde(flatten)]
     as_of: Json,
-    /// The name sorts after `quorate_backup`, with which a backup must start.
+    /// These names sort after `quorate_backup`, with which a backup must start.
+    source: SourceJson,
     #[serde(rename = "unavailable", skip_serializing_if = "Vec::is_empty")]
     missing: Vec<RangeFields<'a>>,
 }
 
 #[derive(Serialize)]
-struct SystemLine<'a> {
-    system: &'a str,
-    value_base64: String,
+struct SourceJson {
+    cluster: String,
+    /// Each with the revision up to which the cluster contains it.
+    predecessors: Vec<(String, u64)>,
+    time_ms: u64,
+}
+
+#[derive(Serialize)]
+struct SystemLine {
+    system: Json,
 }
 
 #[derive(Serialize)]
@@ -60,44 +72,55 @@ struct LastLine {
 }
 
 impl BackupWriter {
-    /// Writes the first line and the cursors.
-    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, cursors: &[Cursor]) {
+    /// Writes the first line.
+    pub fn begin(&mut self, as_of: &AsOf, provenance: &Provenance, ttls: Ttls) {
         self.ttls = ttls;
         let missing = self.missing.iter().map(RangeFields::of).collect();
-        self.line(&to_json(FirstLine { quorate_backup: FORMAT, as_of: as_of.json(), missing }));
-        for cursor in cursors {
-            self.line(&super::cursors::to_line(cursor));
-        }
+        let predecessors = provenance.lineage.predecessors.iter();
+        let source = SourceJson {
+            cluster: provenance.cluster.to_string(),
+            predecessors: predecessors.map(|it| (it.cluster.to_string(), it.revision.0)).collect(),
+            time_ms: provenance.time.0,
+        };
+        self.line(&to_json(FirstLine {
+            quorate_backup: FORMAT,
+            as_of: as_of.json(),
+            source,
+            missing,
+        }));
     }
 
     /// Writes the next keys. Omits keys whose lease is no TTL and was not passed to [`begin`](Self::begin).
     pub fn keys(&mut self, items: &[Item]) {
         for item in items {
-            let mut fields = item_json(item, Some(&item.value));
-            match item.ttl.as_ref().or(self.ttls.get(&item.lease)) {
-                Some(ttl) => fields["ttl_ms"] = ttl.0.into(),
-                None if item.lease == LeaseId::NONE => {}
-                None => {
-                    self.expiring += 1;
-                    continue;
+            match self.fields(item) {
+                Some(fields) => {
+                    self.keys += 1;
+                    self.line(&fields);
                 }
+                None => self.expiring += 1,
             }
-            self.keys += 1;
-            self.line(&fields);
         }
     }
 
-    /// Writes the next system keys from [`SystemKey::all`].
-    pub fn users(&mut self, items: &[Item]) {
+    /// Writes the next system keys from [`system_range`].
+    pub fn system(&mut self, items: &[Item]) {
         // The state machine version is specific to this cluster, so it is not backed up.
-        for item in items
-            .iter()
-            .filter(|item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion))
-        {
-            let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
-            let value_base64 = BASE64.encode(item.value.as_bytes());
-            self.line(&to_json(SystemLine { system: &path, value_base64 }));
+        let is_saved =
+            |item: &&Item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion);
+        for item in items.iter().filter(is_saved) {
+            if let Some(system) = self.fields(item) {
+                self.line(&to_json(SystemLine { system }));
+            }
         }
+    }
+
+    fn fields(&self, item: &Item) -> Option<Json> {
+        let mut fields = item_json(item, Some(&item.value));
+        if item.lease != LeaseId::NONE {
+            fields["ttl_ms"] = item.ttl.as_ref().or(self.ttls.get(&item.lease))?.0.into();
+        }
+        Some(fields)
     }
 
     /// Writes the settings and the revoked certificates.

@@ -165,7 +165,7 @@ fn leaderless(server: &ServerStatus) -> Finding {
     let what = format!("the registry has no leader, and is waiting for {waiting}");
     let finding = kinds::REGISTRY_LEADERLESS.found(what);
     match server.servers.iter().all(|member| member.heard) {
-        true => finding.remedy("wait; if this persists, see docs/runbooks/registry-lost.md"),
+        true => finding.remedy("wait; if this persists, see docs/runbooks/recover.md"),
         false => finding,
     }
 }

@@ -51,8 +51,8 @@ impl Health {
         self.majority_obstacle().map(|obstacle| match obstacle {
             Obstacle::EmptyDisk => {
                 "too many servers are running without their registry files to elect a leader; bring \
-                 back their original disks or, if those are permanently lost, follow \
-                 docs/runbooks/data-lost.md"
+                 back their original disks or, if those are permanently lost, run `quorate \
+                 recover`; see docs/runbooks/recover.md"
             }
             Obstacle::Rejected => {
                 "processes answer at these addresses, but the connections were rejected; fix the cause, \

@@ -477,5 +477,5 @@ fn lost_disks_are_diagnosed_only_if_too_many_servers_report_an_empty_registry() 
     assert_eq!(health.majority_remedy(), None);
 
     health.found.without_registry.push("c:4747".to_owned());
-    assert!(health.majority_remedy().unwrap().contains("data-lost.md"));
+    assert!(health.majority_remedy().unwrap().contains("recover.md"));
 }

@@ -10,7 +10,7 @@ mod agreement;
 pub(crate) mod settings;
 pub(crate) mod machine;
 pub(crate) mod upgrade;
-pub(crate) mod recovery;
+pub(crate) mod recover;
 pub(crate) mod users;
 pub(crate) mod purge;
 pub(crate) mod quotas;

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
-use quorate_admin::restore::FixedSetting;
 use quorate_admin::{Operator, shards};
-use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_mqtt::devices::fixed_prefix;
 
@@ -68,25 +65,4 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
         ))),
         _ => Ok(()),
     }
-}
-
-/// Returns the settings that a restore can no longer change.
-pub(crate) fn fixed_settings(
-    client: &Router,
-    timeout: Duration,
-) -> LocalBoxFuture<'_, Result<Vec<FixedSetting>, Error>> {
-    const ADVICE: &str = "an MQTT device has connected to this cluster too early; restore into a \
-        new cluster, and start its machines without --mqtt until then";
-    Box::pin(async move {
-        let mut all = Vec::new();
-        for (_, shard) in shards::each(client, timeout).await? {
-            let fixed = fixed_prefix(&shard, ReadOptions::default().timeout(timeout)).await?;
-            all.extend(fixed.map(|value| FixedSetting {
-                name: "mqtt_prefix",
-                value,
-                advice: ADVICE,
-            }));
-        }
-        Ok(all)
-    })
 }

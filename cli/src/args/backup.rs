@@ -21,11 +21,12 @@ pub(crate) struct Backup {
     /// Rotate backups: treat FILE as a directory, write a timestamped backup there, verify it, and delete all but the
     /// newest N backups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
-    #[arg(conflicts_with_all = ["force", "checkpoint", "prefix", "at"])]
+    #[arg(conflicts_with_all = ["force", "from", "prefix", "at"])]
     pub(crate) keep: Option<u16>,
-    /// Read from an observer's data directory or checkpoint file instead of connecting to a cluster
-    #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via", "max_age"])]
-    pub(crate) checkpoint: Option<PathBuf>,
+    /// Read one machine's files instead of connecting to a cluster: its ADDRESS, ADDRESS/retired/NAME, or a data directory.
+    /// This needs no quorum, and includes writes that may not have been committed
+    #[arg(long, value_name = "SOURCE", conflicts_with_all = ["at", "via", "max_age"])]
+    pub(crate) from: Option<String>,
     /// Include only the keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
@@ -33,7 +34,7 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
     /// If some shards are unavailable, back up the others. The file is then marked as partial, and the exit code is 7
-    #[arg(long, conflicts_with_all = ["keep", "checkpoint", "at", "via"])]
+    #[arg(long, conflicts_with_all = ["keep", "from", "at", "via"])]
     pub(crate) partial: bool,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
@@ -44,17 +45,16 @@ pub(crate) struct Backup {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Restore {
-    /// The file to read, or `-` for standard input. Both `restore` and `import` accept a backup, or JSON lines as
-    /// printed by `export` and `list --json`. Each line needs only the fields `key` and `value`. `import` also takes a
-    /// directory: each file is a key below --prefix, and only keys that differ are written
+pub(crate) struct Import {
+    /// The file to read, or `-` for standard input. A backup, or JSON lines as printed by `export` and
+    /// `list --json`. Each line needs only the fields `key` and `value`. In a directory,
+    /// each file is a key below --prefix, and only keys that differ are written
     #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
     pub(crate) file: Option<PathBuf>,
-    /// Load into a cluster that already has keys, and overwrite keys with the same name. The cluster's users and
-    /// settings are not changed
+    /// Load into a cluster that already has keys, and overwrite keys with the same name
     #[arg(long)]
     pub(crate) merge: bool,
-    /// For `import`: make the keys with --prefix equal to the source, and delete those that it lacks. Shows the
+    /// Make the keys with --prefix equal to the source, and delete those that it lacks. Shows the
     /// differences and asks first. Keys with a TTL or a lease are left as they are
     #[arg(long, requires = "prefix", conflicts_with = "FromEtcd")]
     pub(crate) prune: bool,
@@ -70,8 +70,8 @@ pub(crate) struct Restore {
     /// Load only the keys before this key (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) to: Option<String>,
-    /// Load only the keys that this shard owns, and leave the other shards, the users and the settings unchanged
-    #[arg(long, value_name = "N", value_parser = parse_id, conflicts_with_all = ["all", "FromEtcd"])]
+    /// Load only the keys that this shard owns
+    #[arg(long, value_name = "N", value_parser = parse_id, conflicts_with = "FromEtcd")]
     pub(crate) shard: Option<ShardId>,
     /// Accept a partial backup, although it lacks some of the keys to load
     #[arg(long, conflicts_with = "FromEtcd")]
@@ -82,11 +82,7 @@ pub(crate) struct Restore {
     /// Report what would be written and which keys would be overwritten, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Also restore users and settings. By default, they are restored only when a whole backup is restored into an
-    /// empty cluster
-    #[arg(long)]
-    pub(crate) all: bool,
-    /// Skip the first N keys of the file, to resume an interrupted restore
+    /// Skip the first N keys of the file, to resume an interrupted import
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,
     #[command(flatten)]
@@ -103,7 +99,7 @@ pub(crate) struct FromEtcd {
     /// Migrate from etcd: copy a consistent snapshot of the keys of a running etcd, such as `http://10.0.0.1:2379`.
     /// Keys keep their leases, which restart with their full TTL. Revisions continue far above etcd's revision. etcd's
     /// users are not copied
-    #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip", "from", "to", "missing_only", "dry_run"])]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["skip", "from", "to", "missing_only", "dry_run"])]
     pub(crate) from_etcd: Option<String>,
     /// With --from-etcd, skip keys that this cluster refuses, such as keys that are too long. By default, nothing is
     /// imported if any key would be refused

@@ -9,6 +9,7 @@ use quorate_admin::membership::Machine;
 use quorate_client::parse_address;
 use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use quorate_cli_common::args::{
@@ -106,11 +107,24 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Rebuild {
-    /// The machines whose node data has survived. List every machine that stores data, to avoid losing any. Do not list
-    /// a witness [default: the addresses in --server]
-    #[arg(value_name = "ADDR")]
+pub(crate) struct Recover {
+    /// The machines of the new cluster. Name every machine of the old cluster, even lost ones. Only these are changed
+    /// [default: the addresses in --server]
+    #[arg(value_name = "MACHINE")]
     pub(crate) machines: Vec<String>,
+    /// The data to keep: a backup, `-` for one on standard input, a data directory, the ADDRESS of a machine or an observer,
+    /// ADDRESS/retired/NAME, or `nothing` [default: the machines' data that has all writes of the others]
+    #[arg(long, value_name = "SOURCE")]
+    pub(crate) from: Option<String>,
+    /// Give up the cluster with this id, although it is available or could become so. Can be repeated
+    #[arg(long, value_name = "CLUSTER")]
+    pub(crate) force: Vec<ClusterId>,
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Only delete the data that earlier recoveries have set aside on these machines
+    #[arg(long, conflicts_with_all = ["from", "force", "dry_run"])]
+    pub(crate) delete_retired: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
@@ -175,9 +189,6 @@ pub(crate) struct Server {
     /// majority of them is running [default: only this server]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
-    /// Wait for `quorate rebuild` instead of creating a new cluster. Use this after the server's disk was lost
-    #[arg(long)]
-    pub(crate) rebuild: bool,
     /// The data directory of the server
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-server")]
     pub(crate) data: PathBuf,

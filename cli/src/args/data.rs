@@ -11,7 +11,7 @@ use quorate_client::LeaseId;
 use quorate_client::router::command::CursorName;
 
 use super::at::At;
-use super::backup::{Backup, Restore};
+use super::backup::{Backup, Import};
 use super::shared::{Common, Holding, Via};
 use quorate_cli_common::args::{
     Consistency, parse_delete_prefix, parse_duration, parse_number, parse_revision, parse_wait,
@@ -74,16 +74,14 @@ pub(crate) enum Data {
     /// If the cluster has lost its quorum, add `--level stale` to back up the data of one node.
     #[command(
         after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
-        from an observer\n  quorate backup all.jsonl --checkpoint /var/lib/quorate-observer  \
-        from its files"
+        from an observer\n  quorate backup all.jsonl --from /var/lib/quorate                \
+        from a machine's files"
     )]
     Backup(Backup),
     /// Export keys as JSON lines or as a directory, to edit and `import`. A directory omits keys with a TTL
     Export(Backup),
-    /// Restore a backup into an empty cluster, or selected keys into any cluster
-    Restore(Restore),
-    /// Import keys from a directory or an `export` file, or from a running etcd with `--from-etcd`
-    Import(Restore),
+    /// Import keys from a directory, an export or a backup, or from a running etcd with `--from-etcd`
+    Import(Import),
 }
 
 impl Data {
@@ -111,8 +109,7 @@ impl Data {
             | Self::Register(Register { common, .. })
             | Self::Backup(Backup { common, .. })
             | Self::Export(Backup { common, .. })
-            | Self::Restore(Restore { common, .. })
-            | Self::Import(Restore { common, .. }) => common,
+            | Self::Import(Import { common, .. }) => common,
         }
     }
 

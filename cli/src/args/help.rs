@@ -7,19 +7,18 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 
 /// Each heading, with its commands.
-pub(super) const GROUPS: [(&str, &str); 9] = [
+pub(super) const GROUPS: [(&str, &str); 8] = [
     ("Getting started", "demo up down shell"),
     (
         "Keys",
         "read write delete list ls history undo watch publish spool cursor txn add expire ttl keep",
     ),
     ("Distributed locks, leader election and service discovery", "lock elect register lease"),
-    ("Backup, restore and export", "backup verify restore export import sink"),
+    ("Backup, recovery and export", "backup verify recover export import sink"),
     (
         "Running a cluster",
         "serve server node observe ready status doctor settings machine shard upgrade",
     ),
-    ("Disaster recovery", "rebuild abandon-data"),
     ("Byzantine fault tolerance", "ledger"),
     (
         "Connections, security and access control",

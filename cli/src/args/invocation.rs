@@ -88,7 +88,6 @@ mod tests {
             ("top", "stop"),
             ("dwon", "down"),
             ("delet k", "delete"),
-            ("abandon", "abandon-data"),
             ("machine remov n1", "remove"),
             ("backup file --forc", "--force"),
         ];

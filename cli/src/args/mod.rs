@@ -40,10 +40,10 @@ pub(crate) use access::{
     UserRole,
 };
 pub(crate) use at::At;
-pub(crate) use backup::{Backup, FromEtcd, Restore};
+pub(crate) use backup::{Backup, FromEtcd, Import};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Rebuild, Serve, Server,
+    MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Recover, Serve, Server,
     UpgradeCommand,
 };
 pub(crate) use data::{
@@ -164,16 +164,15 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Rebuild the registry from the nodes, after a majority of the servers lost their disks
-    Rebuild(Rebuild),
-    /// Recover from permanent quorum loss by continuing with one node's data. Can lose writes
-    AbandonData {
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        operator: OperatorArgs,
-    },
+    /// Recover from any disaster: found a new cluster on these machines, from the best data that is left
+    ///
+    /// Use this when a majority of the disks is permanently lost, or to bring back a backup. First start the machines as
+    /// usual, with their data or empty. The command shows what is kept and what is lost, and asks. It deletes nothing, and
+    /// can be run again after an interruption. See docs/runbooks/recover.md.
+    #[command(
+        after_help = "Examples:\n  quorate recover 10.0.0.1 10.0.0.2 10.0.0.3\n  quorate recover --from all.jsonl"
+    )]
+    Recover(Recover),
     /// Erase old values from all disks, such as a secret that was stored by mistake
     ///
     /// Delete or overwrite the key first. This command then drops the history of all keys, and waits until every node
@@ -422,15 +421,16 @@ mod tests {
         fn check(command: &clap::Command) {
             for flag in command.get_arguments() {
                 let Some(long) = flag.get_long() else { continue };
-                let never = matches!(long, "help" | "version" | "yes" | "force" | "rebuild");
+                let never = matches!(long, "help" | "version" | "yes" | "force");
                 // These options select the target of a command: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via checkpoint observer shard into replaces name \
+                            status position-key via observer shard into replaces name \
                             dry-run batches missing-only check check-interval also keep \
-                            connections sessions subscriptions quota purge prune off partial save drop-outdated";
+                            connections sessions subscriptions quota purge prune off partial save drop-outdated \
+                            delete-retired";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -6,9 +6,9 @@
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// The commands and options that are never suggested for a typo.
-const NEVER_SUGGESTED: &str = "delete del rm expire undo restore import down stop kill restart remove \
-    replace drain revoke deny disable finish rebuild abandon-data run-held run-guard --all --all-of --yes \
-    --force --merge --break --resign --clean --rebuild --insecure";
+const NEVER_SUGGESTED: &str = "delete del rm expire undo import down stop kill restart remove \
+    replace drain revoke deny disable finish recover run-held run-guard --all --all-of --yes \
+    --force --merge --break --resign --clean --delete-retired --insecure";
 
 /// Commands of other tools, each with the way to do the same in Quorate.
 const COMMAND_TIPS: &[(&str, &str)] = &[

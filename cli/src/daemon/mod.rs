@@ -52,8 +52,18 @@ pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
         node: node_options(&args.options),
         options: options(&args.secure, &args.process),
     };
-    machine.run(mode(&args.process))?;
-    Ok(Code::Done)
+    finish(machine.run(mode(&args.process)))
+}
+
+/// Starts the process again if a recovery has asked for that.
+fn finish(ended: Result<(), quorate_machine::Error>) -> Result<Code, Failure> {
+    match ended {
+        Ok(()) => Ok(Code::Done),
+        Err(quorate_machine::Error::Restart(bound)) => {
+            Err(quorate_machine::exec_again(bound).into())
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
@@ -67,14 +77,12 @@ pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
         listen,
         address,
         cluster,
-        rebuild: args.rebuild,
         data: args.data,
         alphanumeric: args.alphanumeric,
         relay: !args.relay.no_relay,
         options: options(&args.secure, &args.process),
     };
-    server.run(mode(&args.process))?;
-    Ok(Code::Done)
+    finish(server.run(mode(&args.process)))
 }
 
 pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
@@ -89,8 +97,7 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
         node: node_options(&args.options),
         options: options(&args.cluster.secure, &args.process),
     };
-    node.run(mode(&args.process))?;
-    Ok(Code::Done)
+    finish(node.run(mode(&args.process)))
 }
 
 pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
@@ -103,8 +110,7 @@ pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
         node: node_options(&args.options),
         options: options(&args.secure, &args.process),
     };
-    observer.run(mode(&args.process))?;
-    Ok(Code::Done)
+    finish(observer.run(mode(&args.process)))
 }
 
 /// Queries `/readyz`. Intended for containers without `curl`.

@@ -1,11 +1,12 @@
-//! `quorate backup`, `verify` and `restore`, `export` and `import`.
+//! `quorate backup`, `verify`, `export` and `import`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quorate_admin::backup::{AsOf, Backup, list_missing};
+use quorate_admin::backup::{AsOf, Backup, BackupReader, Provenance, list_missing};
+use quorate_admin::import::{Existing, Import, ImportSource, ImportedShard};
 use quorate_admin::json::{BytesField, RangeFields};
-use quorate_admin::restore::{Existing, Restore, RestoreSource, RestoredShard};
 use quorate_admin::shards;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
@@ -14,7 +15,8 @@ use quorate_cli_common::output::{Terminal, json_line, print_data, print_message,
 use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
 use quorate_client::{Error, Key};
-use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::lineage::{Kinship, Lineage, SavedPosition};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -22,7 +24,6 @@ use serde_json::Value as Json;
 use super::at::{self, Past};
 use super::keys::{fence, prefix_range, read_options};
 use super::origin::last_heard;
-use crate::admin::settings::fixed_settings;
 use crate::args;
 use crate::wildcard::print_wildcard;
 
@@ -55,39 +56,67 @@ pub(crate) async fn backup(
     let discard = |_: &Failure| drop(fs::remove_file(&file));
     verify(&file, format).inspect_err(discard)?;
     let older = older_backups(&directory, &file).map_err(Failure::cannot("list the backups"))?;
-    if let Some(previous) = older.last() {
-        check_continues(previous, &file).inspect_err(discard)?;
+    let newest = position_of(&file);
+    let older: Vec<_> = older.into_iter().rev().map(|path| (position_of(&path), path)).collect();
+    if let Some((previous, new)) = older.first().zip(newest.as_ref()) {
+        check_continues(previous, new.0).inspect_err(discard)?;
     }
-    for file in older.iter().rev().skip(usize::from(keep) - 1) {
-        fs::remove_file(file).map_err(Failure::cannot("delete an old backup"))?;
-        print_message(&format!("deleted {}", file.display()));
+    let mut seen = BTreeSet::new();
+    for (number, (position, file)) in older.iter().enumerate() {
+        // The last backup of a history stays, unless the newest backup contains that history.
+        let is_needed =
+            position.as_ref().zip(newest.as_ref()).is_some_and(|((old, _), (new, lineage))| {
+                let is_lacking = matches!(
+                    lineage.classify(new.cluster, *old),
+                    Kinship::LostAfter(_) | Kinship::Unrelated
+                );
+                seen.insert(old.cluster) && is_lacking
+            });
+        match (number + 1 < usize::from(keep), is_needed) {
+            (true, _) => {}
+            (false, true) => print_message(&format!(
+                "kept {}, because it has writes that this cluster lacks",
+                file.display()
+            )),
+            (false, false) => {
+                fs::remove_file(file).map_err(Failure::cannot("delete an old backup"))?;
+                print_message(&format!("deleted {}", file.display()));
+            }
+        }
     }
     Ok(())
 }
 
-/// Fails if the revision has decreased since the previous backup. The backups of a new, empty cluster must not displace
-/// those from which it is to be restored. A restore raises the revision.
-fn check_continues(previous: &Path, new: &Path) -> Result<(), Failure> {
-    match revision_of(previous).zip(revision_of(new)) {
-        Some((before, now)) if now < before => Err(Failure::refused(format!(
-            "the new backup was discarded: it has revision {now}, but {} has revision {before}; \
-             restore that file into this cluster, or move the old backups to another directory",
-            previous.display()
-        ))),
+/// Fails if the revision of a cluster has decreased since its previous backup, which means that its disks were rolled
+/// back.
+fn check_continues(
+    (previous, path): &(Option<(SavedPosition, Lineage)>, PathBuf),
+    new: SavedPosition,
+) -> Result<(), Failure> {
+    match previous {
+        Some((old, _)) if old.cluster == new.cluster && new.revision < old.revision => {
+            Err(Failure::refused(format!(
+                "the new backup was discarded: it has revision {}, but {} has revision {}; if the cluster's \
+             disks were rolled back, see docs/runbooks/recover.md",
+                new.revision,
+                path.display(),
+                old.revision
+            )))
+        }
         _ => Ok(()),
     }
 }
 
-/// Returns the revision of a backup, or that of its first shard. Returns `None` if the file cannot be read.
-fn revision_of(path: &Path) -> Option<Revision> {
-    let (opened, file) = open(path).ok()?;
-    let mut source = RestoreSource::new(&opened, file).ok()?;
-    source.next_key(file).ok()?;
-    let RestoreSource::Backup(reader) = source else { return None };
-    match reader.as_of() {
-        AsOf::Revision(revision) => Some(revision),
-        AsOf::Shards(revisions) => revisions.get(&ShardId::FIRST).copied(),
-    }
+/// Returns the position of a backup, or that of its first shard. Returns `None` if the file cannot be read.
+fn position_of(path: &Path) -> Option<(SavedPosition, Lineage)> {
+    let mut reader = BackupReader::new(io::BufReader::new(fs::File::open(path).ok()?));
+    reader.next_key().ok()?;
+    let revision = match reader.as_of() {
+        AsOf::Revision(revision) => revision,
+        AsOf::Shards(revisions) => *revisions.get(&ShardId::FIRST)?,
+    };
+    let Provenance { cluster, lineage, .. } = reader.provenance().clone();
+    Some((SavedPosition { cluster, revision, ..SavedPosition::default() }, lineage))
 }
 
 /// Returns the backups other than `newest`, oldest first. Also deletes partial files left by killed runs.
@@ -153,17 +182,11 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
             last_heard(ms)
         ));
     }
-    if !is_plain && prefix.is_empty() && !backup.has_settings() {
-        print_message(match backup.has_users() {
-            true => {
-                "warning: the backup contains users and roles, but no settings and no certificate \
-                 revocations for machines or root, because the registry leader did not answer; after a \
-                 restore, apply the settings and revoke those certificates again"
-            }
-            false => {
-                "warning: the backup contains no users, roles or settings; to include them, log in as root"
-            }
-        });
+    if !is_plain && prefix.is_empty() && !backup.has_users() {
+        print_message(
+            "warning: the backup contains no users, roles or settings, so `quorate recover` cannot use \
+             it; to include them, log in as root",
+        );
     }
     judge(backup.missing())
 }
@@ -197,9 +220,9 @@ struct VerifiedJson<'a> {
 /// Checks that a backup is complete and undamaged.
 pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let (opened, file) = open(path)?;
-    let mut source = RestoreSource::new(&opened, file)?;
-    while matches!(source, RestoreSource::Backup(_)) && source.next_key(file)?.is_some() {}
-    let RestoreSource::Backup(reader) = source else {
+    let mut source = ImportSource::new(&opened, file)?;
+    while matches!(source, ImportSource::Backup(..)) && source.next_key(file)?.is_some() {}
+    let ImportSource::Backup(reader, _) = source else {
         let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
         return Err(
             Failure::usage(why).hint("to verify a ledger receipt, use `quorate ledger verify`")
@@ -220,24 +243,24 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-pub(crate) async fn restore(client: &Router, args: &args::Restore) -> Result<(), Failure> {
+pub(crate) async fn import(client: &Router, args: &args::Import) -> Result<(), Failure> {
     let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
     let (opened, file) = open(path)?;
-    let mut restore = destination(client, args)?;
+    let mut import = destination(client, args)?;
     if let Some(id) = args.shard {
-        let owned = shards::owned_by(client, id, restore.timeout).await?;
-        restore.shard = Some(RestoredShard { id, owned });
+        let owned = shards::owned_by(client, id, import.timeout).await?;
+        import.shard = Some(ImportedShard { id, owned });
     }
-    let restored = restore.run(&opened, file).await;
+    let imported = import.run(&opened, file).await;
     progress("");
-    Ok(restored?)
+    Ok(imported?)
 }
 
-/// The restore that these arguments describe.
+/// The import that these arguments describe.
 pub(super) fn destination<'a>(
     client: &'a Router,
-    args: &args::Restore,
-) -> Result<Restore<'a>, Failure> {
+    args: &args::Import,
+) -> Result<Import<'a>, Failure> {
     let range = match &args.prefix {
         Some(prefix) => {
             print_wildcard("--prefix", prefix);
@@ -253,16 +276,18 @@ pub(super) fn destination<'a>(
         (_, true) => Existing::Keep,
         _ => Existing::Refuse,
     };
-    Ok(Restore {
+    Ok(Import {
         client,
         timeout: args.common.request.timeout,
         range,
         shard: None,
         accepts_partial: args.partial,
-        fixed_settings,
+        is_selective: args.prefix.is_some()
+            || args.from.is_some()
+            || args.to.is_some()
+            || args.shard.is_some(),
         existing,
         is_dry_run: args.dry_run,
-        all: args.all,
         skip: args.skip,
         fence: fence(&args.holding)?,
         progress: &Terminal,

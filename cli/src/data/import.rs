@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_admin::restore::{
-    BATCH_BYTES, BATCH_KEYS, RestoreSource, check_accepted, known_patterns,
+use quorate_admin::import::{
+    BATCH_BYTES, BATCH_KEYS, ImportSource, check_accepted, known_patterns,
 };
 use quorate_cli_common::data::backup_file::open;
 use quorate_cli_common::exit::{Code, Failure};
@@ -26,13 +26,13 @@ struct ImportedJson {
 }
 
 /// Returns whether these arguments ask for this kind of import.
-pub(super) fn is_by_diff(args: &args::Restore) -> bool {
+pub(super) fn is_by_diff(args: &args::Import) -> bool {
     args.prune || args.file.as_deref().is_some_and(directory::is_named)
 }
 
 pub(super) async fn import(
     client: &Router,
-    args: &args::Restore,
+    args: &args::Import,
     may_ask: bool,
 ) -> Result<CommandOutput, Failure> {
     let request = args.common.request;
@@ -104,13 +104,13 @@ async fn check_limits(client: &Router, wanted: &BTreeMap<Key, Put>) -> Result<()
 
 /// Returns the permanent keys of the source that are in the range.
 fn read_source(
-    args: &args::Restore,
+    args: &args::Import,
     prefix: &str,
     range: &Range,
 ) -> Result<BTreeMap<Key, Put>, Failure> {
     let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
     let selects_otherwise = args.from.is_some() || args.to.is_some() || args.shard.is_some();
-    if selects_otherwise || args.all || args.missing_only || args.partial || args.skip > 0 {
+    if selects_otherwise || args.missing_only || args.partial || args.skip > 0 {
         return Err(Failure::usage(
             "with a directory or --prune, use only --prefix, --prune, --dry-run and --yes",
         ));
@@ -134,14 +134,14 @@ fn read_source(
 
 fn read_file(path: &Path, range: &Range) -> Result<Vec<Put>, Failure> {
     let (opened, name) = open(path)?;
-    let mut source = RestoreSource::new(&opened, name)?;
+    let mut source = ImportSource::new(&opened, name)?;
     let mut puts = Vec::new();
     while let Some(put) = source.next_key(name)? {
         if range.contains(&put.key) && put.lifetime == Lifetime::PERMANENT {
             puts.push(put);
         }
     }
-    if let RestoreSource::Backup(reader) = source
+    if let ImportSource::Backup(reader, _) = source
         && reader.missing().iter().any(|it| it.overlaps(range))
     {
         return Err(Failure::refused(

@@ -4,7 +4,7 @@
 //!   the commands.
 //! * `import`, `directory`: make a prefix equal to a directory or a file. `diff` shows the changes, also for `undo`.
 //! * [`running`]: the user's command, which must not outlive its lock.
-//! * `checkpoint`: creates a backup from an observer's files.
+//! * `offline`: creates a backup from one machine's files.
 //! * `from_etcd`: imports from a running etcd.
 //! * [`hints`]: suggests another command if a command finds nothing.
 //! * `origin`: reports which node answered a read, and which nodes agreed.
@@ -28,7 +28,7 @@ mod whoami;
 mod cursor;
 mod origin;
 pub(crate) mod backup;
-mod checkpoint;
+mod offline;
 mod from_etcd;
 pub(crate) mod hints;
 pub(crate) mod shards;
@@ -84,14 +84,14 @@ impl Input {
             Data::Txn(args) => {
                 input.txn = Statements::take(&args.lines, args.file.as_deref(), stdin_is_free)?;
             }
-            Data::Restore(args) | Data::Import(args)
+            Data::Import(args)
                 if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
             {
                 return Err(Failure::usage(
                     "cannot read from standard input, because it is in use for commands; specify a file",
                 ));
             }
-            Data::Restore(args) | Data::Import(args) => {
+            Data::Import(args) => {
                 input.etcd = from_etcd::EtcdOrigin::take(&args.etcd, stdin_is_free)?;
             }
             _ => {}
@@ -105,7 +105,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     let input = Input { may_ask: is_at_terminal(), ..Input::take(&command, true)? };
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
-    if let Some(done) = checkpoint::backup_if_named(&command) {
+    if let Some(done) = offline::backup_if_named(&command).await {
         return done.map(|()| Code::Done);
     }
     let target = ClusterTarget::with_login_via(connect, command.via())?;
@@ -131,7 +131,7 @@ pub(crate) async fn answer(
     mut command: Data,
     input: Input,
 ) -> Result<Option<CommandOutput>, Failure> {
-    if let Some(done) = checkpoint::backup_if_named(&command) {
+    if let Some(done) = offline::backup_if_named(&command).await {
         return done.map(|()| None);
     }
     let is_verbose = command.common().request.verbose;
@@ -216,14 +216,11 @@ async fn run(
         Data::Import(args) if import::is_by_diff(&args) => {
             import::import(client, &args, input.may_ask).await?
         }
-        Data::Restore(args) if args.prune => {
-            return Err(Failure::usage("--prune works only with `import`"));
-        }
         Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
-        Data::Restore(args) | Data::Import(args) => {
+        Data::Import(args) => {
             match &input.etcd {
                 Some(origin) => from_etcd::import(client, &args, origin).await?,
-                None => backup::restore(client, &args).await?,
+                None => backup::import(client, &args).await?,
             }
             return Ok(None);
         }

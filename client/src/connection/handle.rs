@@ -9,9 +9,11 @@ use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
+use quorate_protocol::rpc::recovery::Identity;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::Site;
 use quorate_transport::admission::limits::REQUESTS_IN_FLIGHT_MAX;
+use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::stub::{self, Context, RpcError, wrap_error};
 use quorate_transport::sync::{Mutex, essential};
 use quorate_transport::{Credentials, boxed};
@@ -66,7 +68,8 @@ impl Connection {
         Self::start(self.0.links.anew(), ShardId(0))
     }
 
-    /// Returns a connection to the cluster that now answers at the given addresses, unless that is still our own.
+    /// Returns a connection to the cluster that now answers at the given addresses, unless that is still our own, or
+    /// its successor.
     pub async fn replacement(&self) -> Option<Self> {
         let ours = self.0.links.cluster();
         if ours == ClusterId::default() || self.0.links.own_node().is_some() {
@@ -75,7 +78,13 @@ impl Connection {
         let fresh = self.reopen();
         fresh.discover(DEFAULT_TIMEOUT, Duration::ZERO).await.ok()?;
         let theirs = fresh.0.links.cluster();
-        (theirs != ours && theirs != ClusterId::default()).then_some(fresh)
+        if theirs == ours || theirs == ClusterId::default() {
+            return None;
+        }
+        let found = identify_all(self.0.links.given(), self.0.links.credentials()).await;
+        // This connection follows a successor by itself.
+        let is_related = |(_, it): &(String, Identity)| it.lineage.succeeds(ours);
+        (!found.iter().any(is_related) && self.0.links.cluster() == ours).then_some(fresh)
     }
 
     /// Starts a connection to another shard, with the same credentials, and through the same relays if necessary.

@@ -13,6 +13,7 @@ use quorate_protocol::access::{Denial, Name};
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryClient;
+use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::leader::RegistryLink;
 use quorate_transport::dial::link::AbandonedConnections;
 use quorate_transport::dial::stub::{
@@ -44,6 +45,8 @@ pub struct Links {
     given: Vec<Address>,
     credentials: Credentials,
     own_node: Option<Arc<dyn OwnNode>>,
+    /// False for the addresses in a shard map, and in a gateway, which restarts with its machine.
+    follows_successors: bool,
     routes: Arc<Routes>,
     processes: Mutex<BTreeMap<Address, Arc<Process>>>,
 }
@@ -88,7 +91,15 @@ impl Links {
         own_node: Option<Arc<dyn OwnNode>>,
     ) -> Self {
         let routes = Arc::new(Routes::new(given.clone(), &credentials));
-        Self { given, credentials, own_node, routes, processes: Mutex::default() }
+        let follows_successors = own_node.is_none();
+        Self {
+            given,
+            credentials,
+            own_node,
+            follows_successors,
+            routes,
+            processes: Mutex::default(),
+        }
     }
 
     pub(super) fn anew(&self) -> Self {
@@ -100,6 +111,7 @@ impl Links {
             given,
             credentials: self.credentials.clone(),
             own_node: None,
+            follows_successors: false,
             routes: Arc::new(self.routes.for_shard(cluster)),
             processes: Mutex::default(),
         }
@@ -200,10 +212,26 @@ impl Links {
                 info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
             }
         };
+        if matches!(found, Err(CallError::Rejected(ConnectError::Rejected(_))))
+            && let Some(successor) = self.successor_at(address).await
+        {
+            return Err(Failure::Succeeded(successor));
+        }
         found.map_err(|error| match failure_of(&error) {
             Failure::NotSent(why) if Instant::now() >= deadline => Failure::Silent(why),
             failure => failure,
         })
+    }
+
+    /// Returns the cluster at a given address, if it is a successor of ours.
+    async fn successor_at(&self, address: &str) -> Option<ClusterId> {
+        let ours = self.cluster();
+        let is_given = self.given.iter().any(|given| **given == *address);
+        if !self.follows_successors || !is_given || ours == ClusterId::default() {
+            return None;
+        }
+        let (_, theirs) = identify_all([address], &self.credentials).await.pop()?;
+        theirs.lineage.succeeds(ours).then_some(theirs.disk.cluster)
     }
 
     /// Starts a probe of a node, unless one is running or has just finished. If the probe gets no response at all, the

@@ -364,7 +364,7 @@ impl Router {
         shards.map().split(range)
     }
 
-    /// Fails if another cluster has replaced ours, as after a restore. Every call that waits through outages checks
+    /// Fails if another cluster has replaced ours, and is not its successor. Every call that waits through outages checks
     /// this between its attempts, because it would otherwise wait forever.
     #[boxed]
     pub(crate) async fn check_not_replaced(&self) -> Result<(), Error> {
@@ -376,7 +376,7 @@ impl Router {
         }
         Err(Error::invalid(format!(
             "cluster {} is unavailable, and another cluster ({theirs}) now answers at its \
-             address; if that is a restored cluster, restart this client and read the keys again",
+             address; if that is intended, restart this client and read the keys again",
             self.connection().links().cluster()
         )))
     }

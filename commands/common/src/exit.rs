@@ -137,7 +137,7 @@ impl From<quorate_process::Error> for Failure {
         match error {
             Error::Config(_) => Self::usage(error),
             Error::Refused(_) => Self::refused(error),
-            Error::Unavailable(_) | Error::Fault(_) => Self::unavailable(error),
+            Error::Unavailable(_) | Error::Fault(_) | Error::Restart(_) => Self::unavailable(error),
             Error::StdoutClosed => Self::StdoutClosed,
         }
     }

@@ -60,6 +60,9 @@ pub struct DirectoryOwner {
     pub lock: &'static str,
 }
 
+/// The folder of a data directory that holds the data which a recovery has set aside.
+pub const RETIRED: &str = "retired";
+
 /// Locks a data directory, and creates it if necessary. Closing the file releases the lock.
 pub fn claim(dir: &Path, owner: DirectoryOwner) -> Result<File, DirError> {
     let DirectoryOwner { role, file, lock: lock_file } = owner;
@@ -69,7 +72,7 @@ pub fn claim(dir: &Path, owner: DirectoryOwner) -> Result<File, DirError> {
         for entry in fs::read_dir(dir).map_err(DirError::at(dir))? {
             let name = entry.map_err(DirError::at(dir))?.file_name();
             // An interrupted first start may have left the lock file and the temporary main file.
-            if name != lock_file && *name != *next {
+            if name != lock_file && *name != *next && name != RETIRED {
                 let found = name.to_string_lossy().into_owned();
                 return Err(DirError::Foreign { dir: dir.to_owned(), found, role });
             }

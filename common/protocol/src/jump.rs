@@ -23,9 +23,54 @@ pub fn by_clock(old: Revision, now: Timestamp) -> Option<Revision> {
     (micros > old.0).then_some(Revision(micros))
 }
 
+/// 2026-01-01, in Unix milliseconds.
+const START_MS: u64 = 1_767_225_600_000;
+
+/// Lua's JSON library prints 14 digits.
+const SHORT_REVISION_MAX: u64 = 100_000_000_000_000;
+
+/// The revision at which a cluster continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Jump {
+    pub revision: Revision,
+    /// If false, the clock is wrong or behind the old revision. A second jump from the same data may then repeat
+    /// revisions.
+    pub is_by_clock: bool,
+}
+
+/// Returns a revision above `old`: the time since 2026 in units of 10 µs or, if `old` is too long for that, Unix time in
+/// microseconds.
+#[must_use]
+pub fn past(old: Revision, now: Timestamp) -> Jump {
+    let by_clock = match old.0 < SHORT_REVISION_MAX {
+        true => Some(now.0.saturating_sub(START_MS).saturating_mul(100))
+            .filter(|it| *it < SHORT_REVISION_MAX),
+        false => Some(now.0.saturating_mul(1_000)).filter(|it| *it <= CLOCK_REVISION_MAX),
+    };
+    match by_clock.filter(|revision| *revision > old.0) {
+        Some(revision) => Jump { revision: Revision(revision), is_by_clock: true },
+        None => Jump { revision: Revision(old.0.saturating_add(REVISION_GAP)), is_by_clock: false },
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_jump_is_short_unless_the_old_revision_is_long() {
+        let table = [
+            (7, START_MS + 1_000, 100_000, true),
+            (100_000, START_MS + 1_000, 100_000 + REVISION_GAP, false),
+            (7, 5, 7 + REVISION_GAP, false),
+            (7, u64::MAX, 7 + REVISION_GAP, false),
+            (SHORT_REVISION_MAX, START_MS, START_MS * 1_000, true),
+        ];
+        for (old, now, revision, is_by_clock) in table {
+            let expected = Jump { revision: Revision(revision), is_by_clock };
+            assert_eq!(past(Revision(old), Timestamp(now)), expected, "{old} {now}");
+        }
+    }
 
     #[test]
     fn only_a_plausible_clock_gives_a_revision() {

@@ -41,6 +41,7 @@ pub mod since;
 pub mod settings;
 pub mod time;
 pub mod jump;
+pub mod lineage;
 pub mod units;
 pub mod seeded;
 mod invariant;

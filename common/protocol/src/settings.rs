@@ -20,6 +20,7 @@ use self::table::{Kind, Row};
 use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
 use crate::ids::ShardId;
+use crate::lineage::Lineage;
 use crate::list;
 use crate::shard::ShardIdentity;
 use crate::time::Millis;
@@ -48,6 +49,8 @@ macro_rules! settings {
             pub revoked: Vec<Serial>,
             /// Set by the coordinator once the cluster is a shard, and never cleared.
             pub shard: Option<ShardIdentity>,
+            /// Set when the cluster is founded, and never changed.
+            pub lineage: Lineage,
             $(
                 $(#[doc = $meaning])+
                 $(#[serde($($wire)+)])?
@@ -57,7 +60,7 @@ macro_rules! settings {
 
         impl Default for Settings {
             fn default() -> Self {
-                Self { version: 1, revoked: Vec::new(), shard: None, $($field: $default,)+ }
+                Self { version: 1, revoked: Vec::new(), shard: None, lineage: Lineage::default(), $($field: $default,)+ }
             }
         }
 
@@ -240,8 +243,21 @@ impl Settings {
     /// # Errors
     /// Fails if those values are invalid. The settings are then unchanged.
     pub fn copy_from(&mut self, other: &Self) -> Result<(), String> {
+        self.set_all(other.iter())
+    }
+
+    /// Sets several settings at once, so that their order does not matter.
+    ///
+    /// # Errors
+    /// Fails like [`set`](Self::set).
+    pub fn set_all<'a>(
+        &mut self,
+        rows: impl IntoIterator<Item = (&'a str, impl AsRef<str>)>,
+    ) -> Result<(), String> {
         let mut changed = self.clone();
-        ROWS.iter().try_for_each(|row| row.write(&mut changed, &row.read(other)))?;
+        for (name, value) in rows {
+            Row::find(name)?.write(&mut changed, value.as_ref())?;
+        }
         if changed != *self {
             changed.check(&ROWS[0])?;
             changed.version += 1;

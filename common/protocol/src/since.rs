@@ -35,7 +35,7 @@ pub const PROTOCOL_VERSION_OF_FILES: u16 = PROTOCOL_VERSION_MIN;
 
 /// The remedy for a peer or a data directory of release 1.x.
 pub const MOVE_FROM_1X: &str = "to move the data, run `quorate backup FILE` with release 1.x, start this \
-    release in new directories, and run `quorate restore FILE`: see docs/guides/upgrades.md";
+    release in new directories, and run `quorate recover --from FILE`: see docs/guides/upgrades.md";
 
 /// Whether this program supports a protocol version.
 #[must_use]

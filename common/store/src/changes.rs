@@ -129,6 +129,11 @@ impl Changes {
         Self { kept, first, oldest, oldest_time, freed, purged: Revision(0), deleted, offsets, end }
     }
 
+    /// The time of the last change.
+    pub(crate) fn newest_time(&self) -> Timestamp {
+        self.kept.back().map_or(self.oldest_time, |change| change.origin.time)
+    }
+
     /// The sequence number of the next change.
     pub(crate) fn next_seq(&self) -> ChangeSeq {
         ChangeSeq(self.first.0 + self.kept.len() as u64)
@@ -309,6 +314,12 @@ impl Changes {
         let last =
             self.kept.partition_point(is_before).checked_sub(1).map(|at| self.kept[at].revision);
         (time >= self.oldest_time).then(|| last.unwrap_or_default().max(self.oldest))
+    }
+
+    /// Returns the time of the last change up to a revision, if the history has one.
+    pub(crate) fn time_at(&self, revision: Revision) -> Option<Timestamp> {
+        let last = self.kept.partition_point(|it| it.revision <= revision).checked_sub(1)?;
+        Some(self.kept[last].origin.time)
     }
 
     pub(crate) fn oldest_time(&self) -> Timestamp {

@@ -107,6 +107,7 @@ mod shard;
 mod shares;
 mod snapshot;
 mod load;
+mod successor;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -154,6 +155,8 @@ pub struct Store {
     /// The last entry that was applied.
     applied: EntryId,
     incarnation: Incarnation,
+    /// The index of the first state, if a recovery has founded the cluster. Otherwise zero.
+    founded_at: Index,
     revision: Revision,
     records: Records,
     changes: Changes,
@@ -210,6 +213,7 @@ impl Store {
         Self {
             applied: EntryId::ZERO,
             incarnation: Incarnation::default(),
+            founded_at: Index(0),
             revision: Revision(1),
             records: Records::default(),
             changes: Changes::load(VecDeque::new(), ChangeSeq(0), (Revision(1), Timestamp(0))),

@@ -220,6 +220,7 @@ impl Loading {
         Ok(Store {
             applied: head.applied,
             incarnation: head.incarnation,
+            founded_at: head.founded_at,
             revision: head.revision,
             records,
             changes: Changes::load(

@@ -61,6 +61,7 @@ pub enum Part<R = Record> {
 pub struct Head {
     pub(crate) applied: EntryId,
     pub(crate) incarnation: Incarnation,
+    pub(crate) founded_at: Index,
     pub(crate) revision: Revision,
     pub(crate) oldest: Revision,
     pub(crate) oldest_time: Timestamp,
@@ -226,6 +227,7 @@ impl Store {
         let head = Head {
             applied: self.applied,
             incarnation: self.incarnation,
+            founded_at: self.founded_at,
             revision: self.revision,
             oldest: self.changes.oldest(),
             oldest_time: self.changes.oldest_time(),

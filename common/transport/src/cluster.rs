@@ -20,13 +20,15 @@ pub struct Credentials {
     pub login: Option<Arc<Login>>,
     /// Whether this is a process of the cluster. With TLS, peers rely on its certificate instead.
     pub is_machine: bool,
+    /// Whether the keeper of an observer is accepted. Its answers must not be taken for those of a machine.
+    pub reads_observer: bool,
 }
 
 impl Credentials {
     /// The credentials of a process of the cluster.
     #[must_use]
     pub fn machine(tls: Option<Arc<Tls>>) -> Self {
-        Self { tls, login: None, is_machine: true }
+        Self { tls, is_machine: true, ..Self::default() }
     }
 }
 

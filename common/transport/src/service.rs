@@ -30,11 +30,13 @@ pub enum Service {
     Relay = 10,
     /// From a relay to the target process. The client's own handshake follows.
     Relayed = 11,
+    /// [`rpc::recovery`](quorate_protocol::rpc::recovery), at every server, node and observer.
+    Recovery = 12,
 }
 
 impl Service {
     /// Every known service.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Registry,
         Self::Appoint,
         Self::Replica,
@@ -46,6 +48,7 @@ impl Service {
         Self::Extension,
         Self::Relay,
         Self::Relayed,
+        Self::Recovery,
     ];
 
     /// The services of the server.
@@ -71,7 +74,8 @@ impl Service {
             | Self::Source
             | Self::Extension
             | Self::Relay
-            | Self::Relayed => false,
+            | Self::Relayed
+            | Self::Recovery => false,
         }
     }
 
@@ -95,6 +99,7 @@ impl fmt::Display for Service {
             Self::Extension => "extension",
             Self::Relay => "relay",
             Self::Relayed => "relayed connections",
+            Self::Recovery => "recovery",
         })
     }
 }

@@ -282,7 +282,7 @@ pub(crate) async fn hash_kv(
     })
 }
 
-/// Streams a backup for `quorate restore`, in the format that `etcdctl snapshot save` expects.
+/// Streams a backup for `quorate recover`, in the format that `etcdctl snapshot save` expects.
 pub(crate) async fn snapshot(
     caller: Arc<EtcdCaller>,
     _: Requests<pb::SnapshotRequest>,

@@ -1,6 +1,7 @@
 //! The reasons why a process fails to start, or exits on its own.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 
 use crate::supervisor::Fault;
 
@@ -19,6 +20,9 @@ pub enum Error {
     /// A supervised thread has ended.
     #[error("{0}; restart this process, and report the bug with the log attached")]
     Fault(#[from] Fault),
+    /// A recovery has changed the data directory. The role must be started again, with its main port at this address.
+    #[error("a recovery has changed the data directory; start the machine again")]
+    Restart(SocketAddr),
     /// The parent process no longer waits for the listening address.
     #[error("standard output is closed")]
     StdoutClosed,

@@ -10,6 +10,8 @@
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::sync::Arc;
 
 use quorate_protocol::access::Principal;
@@ -25,7 +27,10 @@ use crate::options::{Options, ProcessMode};
 use crate::port::Port;
 use crate::security::{Exposure, load_tls};
 use crate::stop::{self, Stop};
-use crate::supervisor::{Supervisor, TaskError};
+use crate::supervisor::{Fault, Restart, Supervisor, TaskError};
+
+/// The variable in which [`exec_again`] passes on the address of the main port.
+const RESTARTED_ON: &str = "QUORATE_RESTARTED_ON";
 
 /// A role with a main port.
 #[derive(Debug)]
@@ -64,7 +69,8 @@ impl Process {
             exposure = Exposure::check(&process.options, role.listen)?;
             process.tls = load_tls(&process.options, owner)?;
         }
-        let port = Port::open(role.listen, "--listen")?;
+        let same_port = restarted_on().filter(|_| role.listen.ends_with(":0"));
+        let port = Port::open(same_port.as_deref().unwrap_or(role.listen), "--listen")?;
         process.start_logging(role.name, Some(address(port.bound)?))?;
         exposure.warn(role.listen);
         Ok((process, port))
@@ -80,7 +86,7 @@ impl Process {
     fn new(mode: ProcessMode, options: Options) -> Result<Self, Error> {
         if let ProcessMode::Service { child, .. } = &mode {
             raise_open_files();
-            if child.own_session {
+            if child.own_session && restarted_on().is_none() {
                 let session = rustix::process::setsid().map_err(io::Error::from);
                 session.map_err(Error::cannot("start a session"))?;
             }
@@ -165,7 +171,12 @@ impl Process {
         let stop = self.enter(|| self.stop())?;
         self.say(&format!("quorate {name} is listening on {bound}"));
         self.report_ready(bound)?;
-        self.run(async { role(stop).await })?
+        match self.run(async { role(stop).await }) {
+            Err(Error::Fault(Fault::Failed { error, .. })) if error.is::<Restart>() => {
+                Err(Error::Restart(bound))
+            }
+            ended => ended?,
+        }
     }
 
     /// Calls `prepare` inside the main runtime, so that it can spawn tasks and install signal handlers.
@@ -199,7 +210,7 @@ impl Process {
         match &self.mode {
             ProcessMode::Service { child, .. } => {
                 notify("READY=1");
-                if child.announce {
+                if child.announce && restarted_on().is_none() {
                     print_address(bound)?;
                 }
             }
@@ -208,6 +219,23 @@ impl Process {
         }
         Ok(())
     }
+}
+
+/// Replaces this process with a new run of the same command, after [`Error::Restart`]. The process id stays, so a service
+/// manager notices nothing. Returns only if that fails.
+#[must_use]
+pub fn exec_again(bound: SocketAddr) -> Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    // If an upgrade has replaced the file, Linux can still run the old one.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let error = command.arg0(name).args(arguments).env(RESTARTED_ON, bound.to_string()).exec();
+    Error::cannot("start again")(error)
+}
+
+fn restarted_on() -> Option<String> {
+    std::env::var(RESTARTED_ON).ok()
 }
 
 fn print_address(bound: SocketAddr) -> Result<(), Error> {

@@ -29,6 +29,11 @@ pub enum Fault {
     TaskPanicked { task: &'static str },
 }
 
+/// The error with which a supervised task asks for the process to start again.
+#[derive(Debug, thiserror::Error)]
+#[error("the process must start again")]
+pub struct Restart;
+
 /// Starts named threads, and reports the first one that ends. Dropping it cancels their tasks.
 #[derive(Debug)]
 pub struct Supervisor {

@@ -107,24 +107,37 @@ impl<F: Files> DiskLog<F> {
             .map_err(|source| OpenError::Io { file: place, source })
     }
 
-    /// Makes the recovered data durable, sets invalid segments aside, and prepares for writing.
-    fn finish_open(
-        files: F,
-        options: DiskOptions,
-        found: RecoveredLog<F::File>,
-    ) -> io::Result<(Self, OpenReport)> {
-        let RecoveredLog { others, invalid, report, .. } = found;
-        let mut log = Self {
-            segments: found.segments.into(),
+    /// Opens a log only to read it, and changes no file.
+    ///
+    /// # Errors
+    /// Fails like [`open`](Self::open).
+    pub fn inspect(files: F, options: DiskOptions) -> Result<Self, OpenError> {
+        let mut found = recover::recover(&files, options.disk_id, options.begun)?;
+        Ok(Self::of(files, options, &mut found))
+    }
+
+    fn of(files: F, options: DiskOptions, found: &mut RecoveredLog<F::File>) -> Self {
+        Self {
+            segments: std::mem::take(&mut found.segments).into(),
             files,
             options,
-            index: found.index,
+            index: std::mem::take(&mut found.index),
             sequence: found.sequence,
             highest_number: found.highest,
             spares: Vec::new(),
             purging: None,
             failed: false,
-        };
+        }
+    }
+
+    /// Makes the recovered data durable, sets invalid segments aside, and prepares for writing.
+    fn finish_open(
+        files: F,
+        options: DiskOptions,
+        mut found: RecoveredLog<F::File>,
+    ) -> io::Result<(Self, OpenReport)> {
+        let mut log = Self::of(files, options, &mut found);
+        let RecoveredLog { others, invalid, report, .. } = found;
         if let (Some(last), Some((at, group))) = (log.segments.back(), &found.last_group) {
             // The last group may never have been synced, or its sync may have failed.
             last.file.write_at(*at, group)?;

@@ -63,7 +63,7 @@ pub(super) fn run<D>(
                 tracing::warn!(
                     ?kept,
                     "the cluster has started a new history; the last state of the old history was \
-                     kept, and `quorate backup --checkpoint` can turn it into a backup"
+                     kept"
                 );
                 CheckpointReply::More
             }),

@@ -4,6 +4,7 @@
 //! DIR/node         the identity of the node: a line of text with a checksum, replaced as a whole
 //! DIR/lock         locked while a process uses the directory
 //! DIR/revoked      the serial numbers of revoked certificates, one per line
+//! DIR/cluster      a copy of the settings and of the list of nodes
 //! DIR/log/         the log
 //! DIR/checkpoint*  the state: see `checkpoint.rs`
 //! ```
@@ -44,9 +45,9 @@ pub(super) const NODE: DirectoryOwner = DirectoryOwner { role: "node", file: "no
 pub(super) const OBSERVER: DirectoryOwner =
     DirectoryOwner { role: "observer", file: "observer", lock: "lock" };
 
-const NEWS: &str = "cluster";
+pub(super) const NEWS: &str = "cluster";
 
-const REVOKED: &str = "revoked";
+pub(super) const REVOKED: &str = "revoked";
 
 /// An open data directory. Dropping it releases the lock.
 #[derive(Debug)]
@@ -121,8 +122,8 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Returns the cluster information that an observer last saved, or the default if it cannot be read. The observer's
-    /// next source provides it again.
+    /// Returns the cluster information that was last saved, or the default if it cannot be read. The cluster provides it
+    /// again.
     pub(super) fn news(&self) -> News {
         saved_news(&self.dir).unwrap_or_default()
     }
@@ -176,11 +177,14 @@ pub fn check_release(dir: &Path) -> Result<(), DirectoryError> {
     }
 }
 
-/// Returns the cluster information that the observer in this directory last saved, if it can be read. Does not lock the
-/// directory.
+/// Returns the cluster information that the node or the observer in this directory last saved, if it can be read. Does
+/// not lock the directory.
 #[must_use]
 pub fn saved_news(dir: &Path) -> Option<News> {
-    let bytes = fs::read(dir.join(NEWS)).ok()?;
+    decode_news(&fs::read(dir.join(NEWS)).ok()?)
+}
+
+pub(super) fn decode_news(bytes: &[u8]) -> Option<News> {
     let intact = bytes.split_first_chunk().filter(|(sum, rest)| **sum == news_checksum(rest));
     with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(intact?.1))
 }

@@ -219,7 +219,8 @@ impl Meter {
     }
 }
 
-pub(super) fn free_bytes(directory: &Path) -> Option<u64> {
+#[must_use]
+pub fn free_bytes(directory: &Path) -> Option<u64> {
     rustix::fs::statvfs(directory).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 

@@ -13,6 +13,7 @@
 //! * `process`: the lifecycle that a node and an observer share, from start to stop.
 //! * `inbox`: the single input queue.
 //! * `directory`, `identity`, `open`: the data directory, and opening its contents.
+//! * [`offline`]: reads and creates such a directory for a recovery.
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
 //! * `heartbeats`: heartbeats, on their own thread.
 //! * `ticks`: decides how often the driver gets a tick.
@@ -23,6 +24,7 @@
 
 mod heartbeats;
 pub(crate) mod directory;
+pub mod offline;
 pub mod identity;
 mod clients;
 mod findings;
@@ -61,6 +63,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory, Registration};
 use quorate_transport::admission::limits::limits;
+use quorate_transport::listen::keeper::KeeperInbox;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::essential;
 use quorate_transport::wire::trace_context;
@@ -84,6 +87,7 @@ use crate::driver::{
 };
 
 pub use self::directory::{DirectoryError, check_release, saved_news};
+pub use self::meter::free_bytes;
 pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;
 pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;
@@ -117,6 +121,8 @@ pub struct Config {
     /// Relays the connections of clients that want to reach another process through this port. An observer has no
     /// relay.
     pub relay: Option<Relay>,
+    /// Receives the calls of the recovery service.
+    pub keeper: Option<KeeperInbox>,
 }
 
 /// The reason why a node stopped.
@@ -208,7 +214,7 @@ impl Process for Node {
             identity: directory.identity,
         };
         let initial = InitialState {
-            node: Core::new(myself, Settings::default(), found),
+            node: Core::new(myself, directory.news().settings, found),
             store: state,
             state_bytes_max: limits().state_bytes,
             log_bytes: log.bytes(),
@@ -544,6 +550,7 @@ impl Node {
         let node = self.driver.node();
         if node.is_registered() {
             self.shell.config.cluster.apply_settings(node.settings());
+            self.shell.keep_settings(node);
         }
         if let Some(view) = node.view() {
             self.shell.timeline.meter.follows(view.coordinator);

@@ -12,6 +12,7 @@ use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::Principal;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::rpc::source::News;
 use quorate_protocol::time::Moment;
 use quorate_transport::listen::own_node::FromGateway;
 use quorate_transport::sync::essential;
@@ -25,6 +26,7 @@ use super::inbox::{Inbox, Input};
 use super::job_thread::JobThread;
 use super::trace::Timeline;
 use super::{Config, Error, OpenFailed, checkpoint_thread, random_u128, serve};
+use crate::core::Core;
 use crate::driver::{CallId, CheckpointReply, CheckpointStep};
 
 /// The parts that a node or an observer adds to the [`Shell`].
@@ -99,7 +101,8 @@ async fn run_once<P: Process>(
     let disk_id = process.shell().directory.disk_id;
     let listener = Listener::from_tcp(listener, P::SERVICES, config.cluster.clone(), disk_id)
         .with_users(inbox.users())
-        .with_relay(config.relay.clone());
+        .with_relay(config.relay.clone())
+        .with_keeper(config.keeper.clone());
     let accepting = serve::accept(listener, inbox.clone(), process.heartbeat_handler());
     let connections = tokio::spawn(essential("the task that accepts connections", accepting));
     let committed: fn(EntryId) -> Option<P::Input> = P::committed;
@@ -137,6 +140,8 @@ pub(super) struct Shell<P: Process> {
     pub(super) timeline: Timeline,
     /// The reason why the main loop must end.
     pub(super) failed: Option<Error>,
+    /// The version of the settings that a node has saved, and the number of nodes at that time.
+    saved: (u64, usize),
 }
 
 impl<P: Process> Shell<P> {
@@ -167,6 +172,7 @@ impl<P: Process> Shell<P> {
             next_call: 1,
             timeline: Timeline::start(),
             failed: None,
+            saved: (0, 0),
         })
     }
 
@@ -206,6 +212,21 @@ impl<P: Process> Shell<P> {
     pub(super) fn identify(&mut self, cluster: ClusterId, node: NodeId) {
         if let Err(error) = self.directory.identify(cluster, node) {
             self.failed = Some(Error::Failed(error.to_string()));
+        }
+    }
+
+    /// Saves a registered node's settings when they have changed, so that they survive the loss of the registry.
+    pub(super) fn keep_settings(&mut self, core: &Core) {
+        let Some((cluster, node)) = core.myself().identity else { return };
+        let now = (core.settings().version, core.nodes().len());
+        if std::mem::replace(&mut self.saved, now) == now {
+            return;
+        }
+        let (nodes, settings) = (core.nodes().clone(), core.settings().clone());
+        if let Err(error) =
+            self.directory.save_news(&News { cluster, node, view: None, nodes, settings })
+        {
+            tracing::warn!(%error, "cannot save a copy of the settings");
         }
     }
 

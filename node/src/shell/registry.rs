@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
+use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::leader::{RegistryLink, ask_leader};
 use quorate_transport::dial::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
 use quorate_transport::sync::{Mutex, MutexGuard};
@@ -100,9 +101,22 @@ impl Servers {
     /// Fails if the server's address belongs to another cluster. Succeeds if nobody answers.
     pub(crate) async fn check(&self) -> Result<(), RegisterFailed> {
         match self.ask(RegistryRequest::Coordinator {}).await {
-            Err(error @ CallError::Rejected(_)) => Err(RegisterFailed::Rejected(error)),
+            Err(error @ CallError::Rejected(_)) if !self.is_recovering().await => {
+                Err(RegisterFailed::Rejected(error))
+            }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the other cluster at the servers' addresses is a successor, or an unused registry that a server
+    /// has founded after losing its disk. The node then keeps running, so that its data can be read and retired.
+    async fn is_recovering(&self) -> bool {
+        let ours = self.cluster.id();
+        let addresses: Vec<_> = self.given.iter().map(|link| link.address().to_owned()).collect();
+        let found = identify_all(addresses, self.cluster.credentials()).await;
+        found
+            .iter()
+            .any(|(_, it)| it.lineage.succeeds(ours) || (it.is_unused && it.disk.cluster != ours))
     }
 
     /// Registers, and tries again until a server accepts or refuses.
@@ -122,10 +136,14 @@ impl Servers {
                     continue;
                 }
                 Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
-                Err(error @ CallError::Rejected(_)) => return Err(RegisterFailed::Rejected(error)),
-                Err(error) => error,
+                Err(error @ CallError::Rejected(_)) => match self.is_recovering().await {
+                    true => format!(
+                        "{error}. If the servers have lost their disks, run `quorate recover`"
+                    ),
+                    false => return Err(RegisterFailed::Rejected(error)),
+                },
+                Err(error) => error.to_string(),
             };
-            let error = error.to_string();
             if last_error.as_ref() != Some(&error) {
                 tracing::warn!(%error, "cannot register yet; retrying");
                 last_error = Some(error);

@@ -55,7 +55,8 @@ fn route<D: Send + 'static>(
         | Service::RegistryMember
         | Service::Extension
         | Service::Relay
-        | Service::Relayed => drop(accepted),
+        | Service::Relayed
+        | Service::Recovery => drop(accepted),
     }
 }
 

@@ -55,5 +55,5 @@ pub enum StopReason {
 }
 
 const LOST: &str = "the server's state was lost or restored from an old copy. Restore the newest \
-    copy. If there is none, `quorate rebuild` creates a new registry from the nodes: see \
-    docs/runbooks/registry-lost.md";
+    copy. If there is none, empty this server's own directory, start it again, and run `quorate \
+    recover`: see docs/runbooks/recover.md";

@@ -7,6 +7,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::ids::{ClusterId, Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::invariant;
+use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
@@ -109,6 +110,43 @@ impl State {
             active: None,
             ended: None,
             proposed: None,
+        }
+    }
+
+    /// The state of a recovered cluster. The founders' nodes form a view whose only entry is committed, and whose
+    /// coordinator has restarted. An ordinary election follows.
+    #[must_use]
+    pub fn recovered(founding: &Founding) -> Self {
+        let Founding { cluster, first, settings, founders, servers } = founding;
+        let register = |(address, disk_id, node): (String, DiskId, NodeId)| {
+            (
+                node,
+                Registration {
+                    address,
+                    disk_id,
+                    floor: *first,
+                    counted: true,
+                    ..Registration::default()
+                },
+            )
+        };
+        let directory: Directory =
+            founders.iter().filter_map(|it| it.node.clone()).map(register).collect();
+        let members: Members = directory.keys().copied().collect();
+        let coordinator = members.iter().next().unwrap_or_default();
+        let view = View { incarnation: Incarnation(0), epoch: first.epoch, coordinator, members };
+        let registry_members = founders.iter().filter_map(|it| it.server.clone());
+        Self {
+            servers: servers.iter().cloned().collect(),
+            registry_members: registry_members
+                .map(|(address, disk_id)| (disk_id, address))
+                .collect(),
+            next_node: directory.keys().last().map_or(NodeId(1), |node| node.next()),
+            newest: view.promise(),
+            directory,
+            active: Some(view),
+            ended: Some(Ended::Restarted),
+            ..Self::new(*cluster, settings.clone())
         }
     }
 

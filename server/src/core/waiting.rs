@@ -9,11 +9,10 @@ use super::election::{Cause, Election};
 use super::survey::Fitness;
 
 /// The operator's last resort.
-const ABANDON: &str =
-    "`quorate abandon-data` shows what may be lost, and continues with the data of one node";
+const RECOVER: &str = "`quorate recover` shows what may be lost, and continues with the best data";
 
 /// A single server that has lost its files cannot tell that it ever had any.
-const LOST_FILES: &str = "if this server has lost its files, see docs/runbooks/registry-lost.md";
+const LOST_FILES: &str = "if this server has lost its files, see docs/runbooks/recover.md";
 
 impl Core {
     /// Returns whether none of `members` has been in contact for two report intervals plus `suspect_after`. A live
@@ -58,7 +57,7 @@ impl Core {
             if !survivors.is_empty() {
                 return format!(
                     "a node with data to start a new history: {answers}; start or restart {}; if that is \
-                     impossible, run `quorate abandon-data` again to start without any data",
+                     impossible, {RECOVER}",
                     some_of(1, &survivors)
                 );
             }
@@ -67,7 +66,7 @@ impl Core {
             if !best.is_empty() && !best.iter().any(is_fit) {
                 return format!(
                     "the node with the most data: {answers}; start or restart {}; if that is \
-                     impossible, {ABANDON}",
+                     impossible, {RECOVER}",
                     some_of(1, &best)
                 );
             }
@@ -126,7 +125,7 @@ impl Core {
         (missing > 0).then(|| {
             let who = some_of(missing, &silent);
             format!(
-                "{who} to come back, so that writes can resume; if that is impossible, {ABANDON}"
+                "{who} to come back, so that writes can resume; if that is impossible, {RECOVER}"
             )
         })
     }
@@ -163,7 +162,7 @@ impl Core {
                 if replaced.len() == 1 { "its original disk" } else { "their original disks" };
             steps.push(format!("bring back {} with {disks}", names(&replaced)));
         }
-        format!("; {}; if that is impossible, {ABANDON}", steps.join("; "))
+        format!("; {}; if that is impossible, {RECOVER}", steps.join("; "))
     }
 
     /// Whether a node with another disk has registered or responded at the address of `node`.

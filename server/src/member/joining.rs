@@ -47,7 +47,8 @@ impl RegistryMember {
     /// Founds a registry, if this is the first of the configured servers and all others are ready.
     pub(super) fn found_registry(&mut self) {
         let start = &self.start;
-        if start.node_cluster.is_some() || start.servers.iter().min() != Some(&start.address) {
+        let has_data = start.node_cluster.is_some() || start.has_retired_data;
+        if has_data || start.servers.iter().min() != Some(&start.address) {
             return;
         }
         let listens = start.servers.len() == 1 && self.now < self.started + LISTEN_FIRST;
@@ -61,7 +62,8 @@ impl RegistryMember {
             let place = PeerAddress { disk_id: DiskId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
             let Some((at, seen)) = seen else { return };
-            if seen.cluster.is_some() || self.now >= *at + self.suspect_after() {
+            let has_data = seen.cluster.is_some() || seen.has_retired_data;
+            if has_data || self.now >= *at + self.suspect_after() {
                 return;
             }
             registry_members.insert(seen.disk_id, address.clone());
@@ -110,7 +112,8 @@ impl RegistryMember {
     pub(super) fn check_second_cluster(&mut self, theirs: ClusterId) {
         let is_only_server =
             self.start.record.state().is_some_and(|state| state.registry_members.len() == 1);
-        if is_only_server && self.start.servers.len() == 1 {
+        let is_predecessor = self.settings().lineage.succeeds(theirs);
+        if is_only_server && self.start.servers.len() == 1 && !is_predecessor {
             self.immediate.push(super::Effect::Stop(StopReason::SecondCluster(theirs)));
         }
     }

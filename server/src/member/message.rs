@@ -51,4 +51,6 @@ pub struct PeerStatus {
     pub step: Step,
     /// Whether a node runs on the responder's machine.
     pub has_node: bool,
+    /// Whether the responder's machine has retired data, and so helps to found no empty cluster.
+    pub has_retired_data: bool,
 }

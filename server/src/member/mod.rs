@@ -164,6 +164,8 @@ pub struct Start {
     pub node_cluster: Option<ClusterId>,
     /// Whether a node runs on the same machine, at the next port.
     pub has_node: bool,
+    /// Whether the machine has retired data. If so, no empty cluster is founded.
+    pub has_retired_data: bool,
 }
 
 /// A registry member: one server's part in the replicated registry.
@@ -433,6 +435,7 @@ impl RegistryMember {
                         .is_some_and(|state| state.registry_members.contains_key(&from)),
                     step: self.start.record.step(),
                     has_node: self.start.has_node,
+                    has_retired_data: self.start.has_retired_data,
                 })
             }
             PeerRequest::Promise(ballot) => {

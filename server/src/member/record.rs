@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::ids::DiskId;
+use quorate_protocol::rpc::recovery::{Founding, RegistrySummary};
 use serde::{Deserialize, Serialize};
 
 use crate::core::state::RegistryMembers;
@@ -64,6 +65,31 @@ impl Record {
         let ballot = Ballot { number: 1, member: disk_id };
         let accepted = Accepted { step: Step { ballot, number: 0 }, state };
         Self { disk_id, promised: ballot, accepted: Some(accepted) }
+    }
+
+    /// Creates the record of a server that founds a recovered cluster. All founders start with the same step.
+    #[must_use]
+    pub fn recovered(disk_id: DiskId, founding: &Founding) -> Self {
+        let ballot = Ballot { number: 1, member: DiskId::default() };
+        let accepted =
+            Accepted { step: Step { ballot, number: 0 }, state: State::recovered(founding) };
+        Self { disk_id, promised: ballot, accepted: Some(accepted) }
+    }
+
+    /// Describes the accepted state for a recovery.
+    #[must_use]
+    pub fn summary(&self) -> Option<RegistrySummary> {
+        let Accepted { step, state } = self.accepted.as_ref()?;
+        Some(RegistrySummary {
+            cluster: state.cluster,
+            own: self.disk_id,
+            step: (step.ballot.number, step.number),
+            members: state.registry_members.keys().copied().collect(),
+            newest: state.newest.epoch,
+            active: state.active.clone(),
+            nodes: state.directory.clone(),
+            settings: state.settings.clone(),
+        })
     }
 
     /// Returns the step of the accepted state.

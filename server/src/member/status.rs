@@ -80,14 +80,18 @@ impl RegistryMember {
         let silent = servers.iter().filter(|it| !it.heard).map(|it| it.address.as_str());
         let silent: Vec<_> = silent.collect();
         match &self.start.record.accepted {
+            None if self.start.has_retired_data => {
+                "a recovery, because this machine has retired data; if none is running, run \
+                 `quorate recover`"
+                    .to_owned()
+            }
             None if self.start.node_cluster.is_some() => {
-                "the servers of this cluster. If their disks are lost, `quorate rebuild` creates \
-                 a new registry from the nodes"
+                "the servers of this cluster; if their disks are lost, run `quorate recover`"
                     .to_owned()
             }
             None if silent.is_empty() => {
                 "the servers to create a registry; if other machines already have data of a \
-                 cluster, run `quorate rebuild`"
+                 cluster, run `quorate recover`"
                     .to_owned()
             }
             None => format!(

@@ -60,6 +60,7 @@ impl World {
             new: State::new(ClusterId(7), Settings::default()),
             node_cluster: None,
             has_node: false,
+            has_retired_data: false,
         };
         let rng = SeededRng::new(u64::from(member));
         self.registry_members.insert(member, RegistryMember::new(start, rng, self.now));

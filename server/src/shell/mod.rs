@@ -37,6 +37,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_transport::admission::audit;
+use quorate_transport::listen::keeper::KeeperInbox;
 use quorate_transport::progress::ThreadProgress;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{
@@ -96,6 +97,10 @@ pub struct Config {
     pub zone: Option<String>,
     /// Relays the connections of clients that want to reach another process through this port.
     pub relay: Option<Relay>,
+    /// Receives the calls of the recovery service.
+    pub keeper: Option<KeeperInbox>,
+    /// Whether the process has retired data. If so, no empty cluster is founded.
+    pub has_retired_data: bool,
 }
 
 /// The reason why a server did not start, or stopped.
@@ -127,6 +132,7 @@ pub struct Server {
     zone: Option<String>,
     progress: ThreadProgress,
     relay: Option<Relay>,
+    keeper: Option<KeeperInbox>,
 }
 
 impl Server {
@@ -148,7 +154,9 @@ impl Server {
             None => {
                 let name = DiskId(random_name());
                 let record = match config.servers[..] {
-                    [] => Record::alone(name, address.clone(), new.clone()),
+                    [] if !config.has_retired_data => {
+                        Record::alone(name, address.clone(), new.clone())
+                    }
                     _ => Record::empty(name),
                 };
                 state_file.save(&record)?;
@@ -161,8 +169,9 @@ impl Server {
         }
         let mut servers = config.servers.clone();
         servers.sort();
-        let Config { node_cluster, has_node, .. } = *config;
-        let start = Start { record, address, servers, new, node_cluster, has_node };
+        let Config { node_cluster, has_node, has_retired_data, .. } = *config;
+        let start =
+            Start { record, address, servers, new, node_cluster, has_node, has_retired_data };
         Ok(Self {
             state_file,
             start,
@@ -170,6 +179,7 @@ impl Server {
             zone: config.zone.clone(),
             progress: config.progress.clone(),
             relay: config.relay.clone(),
+            keeper: config.keeper.clone(),
         })
     }
 
@@ -189,11 +199,20 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, zone, progress, relay } = self;
+        let Self { state_file, start, known, zone, progress, relay, keeper } = self;
         let listener =
             Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
         let save = move |record: &Record| state_file.save(record);
-        run(start, known, zone, progress, save, listener.with_relay(relay), stop).await
+        run(
+            start,
+            known,
+            zone,
+            progress,
+            save,
+            listener.with_relay(relay).with_keeper(keeper),
+            stop,
+        )
+        .await
     }
 }
 

@@ -41,8 +41,8 @@ pub enum StateFileError {
     /// The state file is damaged.
     #[error(
         "{} is damaged ({why}). If the other servers still form a majority, empty the directory, \
-         and this server rejoins them; otherwise `quorate rebuild` creates a new registry from \
-         the nodes: see docs/runbooks/registry-lost.md",
+         and this server rejoins them; otherwise `quorate recover` continues with the data of \
+         the nodes: see docs/runbooks/recover.md",
         .file.display()
     )]
     Damaged {

@@ -26,6 +26,8 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         has_node: false,
         zone: None,
         relay: None,
+        keeper: None,
+        has_retired_data: false,
     };
     (Server::open(&config).unwrap(), port, address)
 }

@@ -75,9 +75,14 @@ impl Fleet {
         self.machines[machine].process_mut().exit()
     }
 
+    /// Returns the data directory of a machine.
+    pub fn data(&self, machine: usize) -> std::path::PathBuf {
+        self.dir().join(format!("data-{machine}"))
+    }
+
     /// Empties the disk of a machine that does not run.
     pub fn wipe(&self, machine: usize) {
-        std::fs::remove_dir_all(self.dir().join(format!("data-{machine}"))).unwrap();
+        std::fs::remove_dir_all(self.data(machine)).unwrap();
     }
 
     pub fn dir(&self) -> &Path {

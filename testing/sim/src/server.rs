@@ -114,6 +114,7 @@ impl Server {
                 new,
                 node_cluster: None,
                 has_node,
+                has_retired_data: false,
             },
             writing: None,
             waiting: None,

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
 use quorate_admin::Operator;
-use quorate_admin::json::BytesField;
-use quorate_admin::restore::{
+use quorate_admin::import::{
     BATCH_BYTES, BATCH_KEYS, LeasePlacement, SETTINGS_DELAY, check_accepted, grant_leases,
 };
+use quorate_admin::json::BytesField;
 use quorate_client::router::Router;
 use quorate_client::router::command::Range;
 use quorate_client::{Key, LeaseId, Revision};
@@ -159,7 +159,7 @@ impl RefusedKeys {
 
 pub(crate) async fn import(
     client: &Router,
-    args: &args::Restore,
+    args: &args::Import,
     origin: &EtcdOrigin,
 ) -> Result<(), Failure> {
     destination(client, args)?.check_empty(&Range::all()).await?;
@@ -189,7 +189,7 @@ pub(crate) async fn import(
 
 async fn read(
     origin: &EtcdOrigin,
-    args: &args::Restore,
+    args: &args::Import,
     patterns: &Patterns,
 ) -> Result<Snapshot, Failure> {
     let explain = |error| origin.explain(&error);
@@ -242,7 +242,7 @@ fn leases_of(keys: &[Spooled]) -> BTreeSet<LeaseId> {
 
 async fn write(
     client: &Router,
-    args: &args::Restore,
+    args: &args::Import,
     Snapshot { spool, leases, .. }: &Snapshot,
     limits_hold: Instant,
 ) -> Result<(), Failure> {

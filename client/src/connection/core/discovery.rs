@@ -5,7 +5,8 @@
 //! response with the newest epoch determines the *target*, the node that receives requests for the coordinator. A stale
 //! response is harmless: a node that is not the coordinator refuses the request, which is then sent elsewhere.
 //!
-//! The first round that gets a response fixes the cluster id. From then on, responses from other clusters are ignored.
+//! The first round that gets a response fixes the cluster id. From then on, responses from other clusters are ignored,
+//! unless a successor answers at a given address, and our own cluster answers at none.
 //!
 //! An observer reports itself as the only node and as the coordinator, so its clients need no route to the cluster.
 
@@ -303,6 +304,11 @@ impl Discovery {
             self.cluster = self.choose_cluster(&answers);
             effects.extend(self.cluster.map(Effect::Identify));
         }
+        if let Some(successor) = self.successor(&answers, &failures) {
+            effects.push(Effect::Identify(successor));
+            self.follow(successor);
+            return;
+        }
         if let Some(ours) = self.cluster {
             let is_foreign =
                 |found: &FindAnswer| ![ours, ClusterId::default()].contains(&found.cluster);
@@ -320,6 +326,31 @@ impl Discovery {
         // any cluster.
         let trusted = answers.into_values().filter(|found| Some(found.cluster) == self.cluster);
         self.learn(now, trusted.map(|found| found.info).collect());
+    }
+
+    fn successor(
+        &self,
+        answers: &BTreeMap<Address, FindAnswer>,
+        failures: &BTreeMap<Address, Failure>,
+    ) -> Option<ClusterId> {
+        let mut of_given = self.given.iter().filter_map(|address| answers.get(address));
+        if of_given.any(|found| Some(found.cluster) == self.cluster) {
+            return None;
+        }
+        failures.values().find_map(|failure| match failure {
+            Failure::Succeeded(successor) => Some(*successor),
+            _ => None,
+        })
+    }
+
+    /// Forgets everything about the old cluster. The successor executes no change that began there.
+    fn follow(&mut self, successor: ClusterId) {
+        self.cluster = Some(successor);
+        self.target = None;
+        self.generation += 1;
+        self.epoch = Epoch::default();
+        self.nodes.clear();
+        self.is_wanted = true;
     }
 
     /// Returns whether only disconnected observers have responded so far, while a slower machine of the cluster might

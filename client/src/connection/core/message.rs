@@ -144,6 +144,8 @@ pub struct FindAnswer {
 /// The reason why a call got no response. The strings are for display only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
+    /// A given address belongs to this successor of our cluster. Only discovery fails this way.
+    Succeeded(ClusterId),
     /// The request was not sent, because no connection was made in time.
     Silent(String),
     /// The request was not sent, for another reason that may be temporary.
@@ -177,6 +179,7 @@ impl Failure {
             | Self::TimedOut(why)
             | Self::Lost(why) => why.clone(),
             Self::Refused(refused) => refused.to_string(),
+            Self::Succeeded(cluster) => format!("cluster {cluster} has replaced this one"),
         }
     }
 }

@@ -9,7 +9,7 @@ use super::answer::Item;
 use super::txn::Txn;
 use crate::access::Name;
 use crate::entry_id::EntryId;
-use crate::ids::{AttemptId, Epoch, LeaseId, Revision, ShardId};
+use crate::ids::{AttemptId, ClusterId, Epoch, LeaseId, Revision, ShardId};
 use crate::list;
 use crate::range::Range;
 use crate::record::{Key, Value};
@@ -84,6 +84,8 @@ pub enum ShardCommand {
     /// yet becomes the first shard, located at `own`. An id is used only once, so a delayed command cannot bring back a
     /// shard that was removed.
     Add { own: Site, id: ShardId, new: Site },
+    /// Sent by an operator to the first shard: the cluster at `site` has replaced the cluster `old` as this shard.
+    Succeed { shard: ShardId, old: ClusterId, site: Site },
     /// Sent by an operator to a shard that owns no keys: the shard accepts no ranges from now on.
     Retire,
     /// Sent by an operator to the first shard after `Retire`: removes the shard from the map.
@@ -191,7 +193,11 @@ impl ShardCommand {
             | Self::Commit { .. }
             | Self::Order { .. }
             | Self::Cancel { .. } => false,
-            Self::Add { .. } | Self::Retire | Self::Remove { .. } | Self::Resume { .. } => false,
+            Self::Add { .. }
+            | Self::Succeed { .. }
+            | Self::Retire
+            | Self::Remove { .. }
+            | Self::Resume { .. } => false,
         }
     }
 
@@ -233,7 +239,9 @@ impl ShardCommand {
             Self::Drop { .. } => "shard.drop",
             Self::Claim { .. } | Self::Sync { .. } | Self::Relocate { .. } => "shard.map",
             Self::Suspend { .. } | Self::Fence { .. } | Self::Discard { .. } => "shard.admin",
-            Self::Order { .. } | Self::Cancel { .. } | Self::Add { .. } => "shard.admin",
+            Self::Order { .. } | Self::Cancel { .. } | Self::Add { .. } | Self::Succeed { .. } => {
+                "shard.admin"
+            }
             Self::Retire | Self::Remove { .. } | Self::Resume { .. } => "shard.admin",
         }
     }

@@ -27,6 +27,13 @@ crate::kinds! {
     DISK_LOW = "disk_low", Warning, Machine,
         "The disk lacks room for a full log, another checkpoint, and 1 GiB. A node stops when its disk is full.",
         "free some disk space, or enlarge the disk; see docs/runbooks/disk-problems.md";
+    RETIRED_WRITES = "retired_writes", Warning, Machine,
+        "Data that a recovery has set aside may contain writes that the cluster lacks.",
+        "save them with `quorate backup FILE --from SOURCE`, and then delete the data with `quorate recover \
+         --delete-retired`; see docs/runbooks/recover.md";
+    RETIRED_DATA = "retired_data", Advice, Machine,
+        "Data that a recovery has set aside uses disk space. The cluster has all its writes.",
+        "delete it with `quorate recover --delete-retired`";
     STORE_FILLING = "store_filling", Warning, Cluster,
         "Keys and leases use more than 80 % of the store's limit.",
         "delete keys that you no longer need, or raise state_bytes_max if every machine has enough memory; see \

@@ -35,7 +35,8 @@ impl Key {
     pub const LAYER_PREFIX: &[u8] = b"\xff\xff~layer/";
 
     /// The system key with these parts after the prefix.
-    pub(crate) fn system(parts: &[&str]) -> Self {
+    #[must_use]
+    pub fn system(parts: &[&str]) -> Self {
         let parts = iter::once(Self::SYSTEM_PREFIX).chain(parts.iter().map(|it| it.as_bytes()));
         // Permission checks build such keys for every request, so short ones avoid an allocation.
         let mut bytes = [0; 96];

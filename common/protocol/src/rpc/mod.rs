@@ -20,6 +20,7 @@ pub mod replica;
 pub mod shard_recovery;
 pub mod kv;
 pub mod source;
+pub mod recovery;
 
 use serde::{Deserialize, Serialize};
 

@@ -264,8 +264,7 @@ pub enum RegistryError {
     )]
     OtherDisk { node: NodeId, bound: DiskId, offered: DiskId },
     #[error(
-        "{node} is not in the registry: it was removed, or the registry was rebuilt without it; \
-         empty the node's data directory to join as a new node"
+        "{node} was removed from the registry; empty the node's data directory to join as a new node"
     )]
     UnknownNode { node: NodeId },
     /// The call requires the current epoch, but specified a different one.
@@ -292,7 +291,7 @@ pub enum RegistryError {
     /// The server encountered an epoch that it never issued. This means that it has lost state, so it stops.
     #[error(
         "this server never issued epoch {epoch}, so its state was lost or restored from an old \
-         copy; restore the newest copy of the server's data directory"
+         copy; see docs/runbooks/recover.md"
     )]
     LostState { epoch: Epoch },
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{Answer, CommandError, Range, ShardAnswer, ShardError, UserCopy};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Revision, ShardId};
+use quorate_protocol::ids::{ClusterId, Epoch, Revision, ShardId};
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{Owner, SHARDS_MAX, ShardMap, Site, Tenure, TenureEnd};
@@ -71,6 +71,42 @@ impl Shard {
             false => self.edit_map(at, |map| drop(map.shards.insert(shard, site)))?,
         }
         Ok(Answer::Done)
+    }
+
+    /// Puts a recovered cluster in the place of its predecessor.
+    pub(super) fn succeed(
+        &mut self,
+        shard: ShardId,
+        old: ClusterId,
+        site: Site,
+        at: EntryId,
+    ) -> Result<Answer, CommandError> {
+        if self.head.id != ShardId::FIRST {
+            return Err(ShardError::NotFirst.into());
+        }
+        if self.head.map.cluster_of(shard) != Some(old) {
+            return Err(ShardError::NoShard(shard).into());
+        }
+        let mut epochs = self.site_epochs.clone();
+        epochs.remove(&shard);
+        self.set_site_epochs(epochs);
+        self.edit(|head| head.map.shards.insert(shard, site));
+        // A suspended first shard makes no new version.
+        if !self.head.is_suspended {
+            self.edit(|head| head.map.version = version_after(head.map.version, at));
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Records that this shard's state now belongs to the cluster at `site`.
+    pub(crate) fn move_to(&mut self, site: Site) {
+        let id = self.head.id;
+        let mut epochs = self.site_epochs.clone();
+        epochs.remove(&id);
+        self.set_site_epochs(epochs);
+        if self.head.map.shards.contains_key(&id) {
+            self.note_addresses(id, site);
+        }
     }
 
     /// Updates a shard's addresses at a suspended first shard, which must be able to reach all shards to be resumed.

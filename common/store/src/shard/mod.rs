@@ -231,6 +231,9 @@ impl Store {
             ShardCommand::Take(slice) => self.take(Arc::unwrap_or_clone(slice), at, origin),
             ShardCommand::Drop { number } => self.shard_mut().map(|it| it.drop_slice(number)),
             ShardCommand::Add { own, id, new } => self.add_shard(own, (id, new), at),
+            ShardCommand::Succeed { shard, old, site } => {
+                self.shard_mut().and_then(|it| it.succeed(shard, old, site, at))
+            }
             ShardCommand::Retire => self.shard_mut().and_then(Shard::retire),
             ShardCommand::Remove { shard } => {
                 self.shard_to_edit_map().and_then(|it| it.remove(shard, at))

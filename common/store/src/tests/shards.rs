@@ -12,6 +12,7 @@
 //! retire, remove-shard SHARD, resume KEYS…
 //! suspend, fence SOURCE NUMBER          a coordinator's command for a lost state; an operator's before `resume`
 //! relocate SHARD ADDRESS EPOCH          reports a shard's new address
+//! succeed SHARD OLD NEW ADDRESS         replaces the cluster OLD of a shard by its successor
 //! remind                                sends this shard's map and users to the first shard
 //! wipe                                  deletes all data of the shard
 //! peek KEYS                             a stale read
@@ -54,6 +55,12 @@ fn attempt(args: &mut Args<'_>) -> ScriptResult<AttemptId> {
 /// Unless the script says otherwise, an attempt starts at the deciding shard's first entry.
 fn start_index(args: &mut Args<'_>) -> ScriptResult<EntryId> {
     Ok(args.key("start_index")?.unwrap_or(EntryId::new(1, 1)))
+}
+
+fn succeed(args: &mut Args<'_>) -> ScriptResult<ShardCommand> {
+    let (shard, old) = (args.take()?, ClusterId(args.take()?));
+    let site = Site { cluster: ClusterId(args.take()?), addresses: vec![args.take()?] };
+    Ok(ShardCommand::Succeed { shard, old, site })
 }
 
 impl Runner {
@@ -145,6 +152,7 @@ impl Runner {
                 let site = Site { addresses: vec![args.take()?], ..site(shard) };
                 ShardCommand::Relocate { shard, site, epoch: Epoch(args.take()?) }
             }
+            "succeed" => succeed(args)?,
             "remind" => return self.remind(me).map(Some),
             "retire" => ShardCommand::Retire,
             "remove-shard" => ShardCommand::Remove { shard: args.take()? },

@@ -2,11 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Message;
@@ -358,7 +360,7 @@ pub(crate) async fn handshake(
             // An observer must not impersonate a node or a server, even at the address of one.
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
             let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
-            let accepts_observer = is_direct_kv && !is_of_machine;
+            let accepts_observer = (is_direct_kv && !is_of_machine) || credentials.reads_observer;
             if peer == Principal::Observer && !accepts_observer {
                 let address = address.to_owned();
                 let service = hello.service;
@@ -431,6 +433,7 @@ pub(crate) async fn greet(
         return Err(ConnectError::OtherVersion { address, ours, theirs });
     }
     if hello::clusters_conflict(ours.cluster, theirs.cluster) {
+        other_clusters_met().send_replace(());
         return Err(ConnectError::Rejected(format!(
             "{address} belongs to cluster {}, not to cluster {}; use the address of a machine in \
              your own cluster",
@@ -479,6 +482,13 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
             return ConnectError::not_quorate(address);
         }
     })
+}
+
+/// Changes whenever a dial of this process meets another cluster than the expected one. It may be a successor.
+#[must_use]
+pub fn other_clusters_met() -> &'static watch::Sender<()> {
+    static MET: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+    &MET
 }
 
 #[cfg(test)]

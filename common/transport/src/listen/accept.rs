@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::keeper::KeeperInbox;
 use super::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::Message;
 use crate::admission::account::accounts;
@@ -48,6 +49,7 @@ pub struct Listener {
     /// For each relay, the connections that come through it.
     relayed: PerKey<IpAddr, Table>,
     acceptor: Arc<Acceptor>,
+    keeper: Option<KeeperInbox>,
 }
 
 /// Decides which dialers to accept. All handshakes share one acceptor.
@@ -117,7 +119,13 @@ impl Listener {
             users: OnceLock::new(),
             relay: OnceLock::new(),
         });
-        Self { port, handshakes: JoinSet::new(), relayed: PerKey::default(), acceptor }
+        Self {
+            port,
+            handshakes: JoinSet::new(),
+            relayed: PerKey::default(),
+            acceptor,
+            keeper: None,
+        }
     }
 
     /// Lets clients log in with the passwords of these users.
@@ -136,6 +144,12 @@ impl Listener {
             self.acceptor.relay.get_or_init(|| relay);
         }
         self
+    }
+
+    /// Passes the connections of the recovery service to a keeper. Without one, they are closed.
+    #[must_use]
+    pub fn with_keeper(self, keeper: Option<KeeperInbox>) -> Self {
+        Self { keeper, ..self }
     }
 
     /// Returns the address on which this listener listens.
@@ -159,6 +173,12 @@ impl Listener {
                 }
             };
             match outcome {
+                Outcome::Accepted(accepted) if accepted.service() == Service::Recovery => {
+                    if let Some(keeper) = self.keeper.clone() {
+                        let who = accepted.peer().clone();
+                        tokio::spawn(keeper.serve(who, accepted.into_connection()));
+                    }
+                }
                 Outcome::Accepted(accepted) => return Ok(*accepted),
                 Outcome::PassedToRelay => {}
                 Outcome::Relayed { stream, origin, relay, share } => {

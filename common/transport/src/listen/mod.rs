@@ -12,4 +12,5 @@ pub mod devices;
 pub mod accept;
 pub mod serve;
 pub mod own_node;
+pub mod keeper;
 pub mod browser;

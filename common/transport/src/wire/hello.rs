@@ -281,6 +281,9 @@ impl HelloPolicy {
         match (route, service) {
             (Route::Direct { relays }, Service::Relay) => is_of_machine && relays,
             (Route::Direct { .. }, Service::Relayed) => is_of_machine,
+            (Route::Direct { .. }, Service::Recovery) => {
+                is_of_machine || self.served == Service::OF_OBSERVER
+            }
             (Route::Direct { .. }, _) | (Route::Relayed, Service::Kv | Service::Registry) => {
                 self.served.contains(&service)
             }

@@ -12,6 +12,7 @@ use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, WatchReply};
+use quorate_protocol::rpc::recovery::{RecoveryRequest, RecoveryResponse};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{
     Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
@@ -306,6 +307,18 @@ impl Traced for BulkResponse {
         }
     }
 }
+
+impl Traced for RecoveryRequest {
+    fn rpc(&self) -> &'static str {
+        "recovery"
+    }
+
+    fn level(&self) -> Level {
+        Level::Trace
+    }
+}
+
+impl Traced for RecoveryResponse {}
 
 impl Traced for SourceRequest {
     fn rpc(&self) -> &'static str {

@@ -211,7 +211,7 @@ impl StreamPosition {
             return Err(invalid());
         }
         if cluster != scope.cluster_bytes() {
-            let why = "this position belongs to another cluster, such as the one before a restore; \
+            let why = "this position belongs to another cluster, such as the one before a recovery; \
                        list the keys again";
             return Err(Problem::new(Code::Compacted, why));
         }

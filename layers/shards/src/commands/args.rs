@@ -85,7 +85,7 @@ pub enum ShardCommand {
     },
     /// Make a shard available again after it has lost data
     ///
-    /// After `abandon-data` or `rebuild`, a shard may have lost the record of a move, so it refuses
+    /// After `quorate recover`, a shard may have lost the record of a move, so it refuses
     /// all requests for keys. This command assigns it the ranges that no other shard owns or has a
     /// newer copy of. It shows what the shard will lose and delete, and saves the deleted keys to a
     /// file. All other shards must answer, except those in --replaces.

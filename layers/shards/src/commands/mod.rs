@@ -17,6 +17,7 @@ mod add;
 mod balance;
 mod remove;
 mod resume;
+mod succeed;
 mod save;
 mod moves;
 mod measure;

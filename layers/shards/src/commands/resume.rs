@@ -5,13 +5,14 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_admin::restore::jump_past;
+use quorate_admin::import::jump_past;
 use quorate_client::router::ShardId;
 use quorate_client::router::command::{Range, ShardCommand};
 use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::shards::{POLL_INTERVAL, Shards};
+use super::succeed::admit_successors;
 use super::{ranges, remove, save};
 use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
 use quorate_cli_common::connect::ClusterTarget;
@@ -108,7 +109,7 @@ impl Resume<'_> {
         for file in &in_transit {
             let _ = write!(
                 note,
-                "\nbefore you restore a backup, run `quorate import {} --missing-only`",
+                "\nbefore you import a backup, run `quorate import {} --missing-only`",
                 file.display()
             );
         }
@@ -183,7 +184,7 @@ impl Resume<'_> {
         let deadline = Instant::now() + self.timeout.max(SETTLE_TIME);
         loop {
             // Read the map each time, because a first shard that has lost data learns of more shards.
-            let failure = match Shards::open(self.target, self.timeout).await {
+            let failure = match self.open_with_successors().await {
                 Ok(shards) => match self.survey(&shards).await {
                     Ok(statuses) => match resume::preview(self.id, &self.gone, &statuses) {
                         Ok(plan) => return Ok((shards, statuses, plan)),
@@ -205,6 +206,12 @@ impl Resume<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn open_with_successors(&self) -> Result<Shards, Failure> {
+        let shards = Shards::open(self.target, self.timeout).await?;
+        admit_successors(self.target, &shards, self.timeout).await?;
+        Shards::open(self.target, self.timeout).await
     }
 
     async fn has_new_map(&self, old: &Shards) -> bool {
@@ -282,8 +289,8 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId], drops_outdated: bool) ->
     if !plan.lost.is_empty() {
         let _ = writeln!(
             text,
-            "No shard has a usable copy of {}: these keys are LOST, unless a backup contains them. Restore \
-             them afterwards with `quorate restore FILE --shard {} --missing-only`.",
+            "No shard has a usable copy of {}: these keys are LOST, unless a backup contains them. Load \
+             them afterwards with `quorate import FILE --shard {} --missing-only`.",
             ranges::show_all(&plan.lost),
             id.0
         );

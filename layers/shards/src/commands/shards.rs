@@ -73,7 +73,7 @@ impl Shards {
                 status.id
             ))
             .hint("if another shard still has its data, set --server to that shard; otherwise start new \
-                clusters, and restore a backup. See docs/runbooks/shard-lost.md"));
+                clusters, and recover from a backup. See docs/runbooks/shard-lost.md"));
         }
         let mut shards = Self { map: status.map, timeout, all: BTreeMap::new() };
         if status.id != ShardId::FIRST {

@@ -3,15 +3,11 @@
 use quorate_client::Revision;
 use quorate_protocol::time::Timestamp;
 
-/// The amount that each adoption (`--adopt-cluster`) adds to the history number. The amount is fixed, so that sites
-/// that adopt the same clusters get the same history numbers.
-pub(crate) const HISTORIES_PER_ADOPTION: u64 = 1_000_000;
-
 /// The position up to which a database has all changes, apart from its gaps. Positions are ordered in the same way as
 /// their changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SinkPosition {
-    /// The history number, which increases whenever the cluster may have lost changes: on `abandon-data`, `rebuild` and
+    /// The history number, which increases whenever the database adopts a cluster: a successor, or one named with
     /// `--adopt-cluster`.
     pub(crate) history: u64,
     pub(crate) revision: Revision,
@@ -23,11 +19,6 @@ impl SinkPosition {
 
     pub(crate) fn from_sql(history: i64, revision: i64) -> Self {
         Self { history: history.cast_unsigned(), revision: Revision(revision.cast_unsigned()) }
-    }
-
-    /// Returns the number of times that the database has adopted a cluster.
-    pub(crate) fn adoptions(self) -> u64 {
-        self.history / HISTORIES_PER_ADOPTION
     }
 
     /// History and revision, as `bigint`s.

@@ -87,7 +87,7 @@ impl Siblings {
             match read.await {
                 Ok(None) => {}
                 Ok(Some(theirs)) if theirs.cluster == cluster => {
-                    return Ok(theirs.position.adoptions());
+                    return Ok(theirs.position.history);
                 }
                 Ok(Some(theirs)) => {
                     let why = format!(
@@ -108,9 +108,9 @@ impl Siblings {
     /// missed adoptions, and skips their numbers.
     pub(crate) async fn next_adoption(&self, ours: &Stored, cluster: ClusterId) -> u64 {
         let next = |theirs: Sighting<'_>| {
-            theirs.stored.position.adoptions() + u64::from(theirs.stored.cluster != cluster)
+            theirs.stored.position.history + u64::from(theirs.stored.cluster != cluster)
         };
-        self.look(ours).await.into_iter().map(next).fold(ours.position.adoptions() + 1, u64::max)
+        self.look(ours).await.into_iter().map(next).fold(ours.position.history + 1, u64::max)
     }
 
     /// Returns the number of adoptions for a database whose history the cluster continues. The number rises if a sibling
@@ -121,13 +121,12 @@ impl Siblings {
         ours: &Stored,
         tail: Tail,
     ) -> Result<u64, Fault> {
-        let own = ours.position.adoptions();
+        let own = ours.position.history;
         if !std::mem::take(&mut self.may_be_ahead) {
             return Ok(own);
         }
         let mut ahead = self.look(ours).await;
-        ahead
-            .retain(|it| it.stored.cluster == ours.cluster && it.stored.position.adoptions() > own);
+        ahead.retain(|it| it.stored.cluster == ours.cluster && it.stored.position.history > own);
         let Some(last) = ahead.iter().max_by_key(|it| it.stored.position) else { return Ok(own) };
         if !ahead.iter().any(|it| it.tail.last == tail.last) {
             return Err(Fault::Mismatch(format!(
@@ -138,7 +137,7 @@ impl Siblings {
             )));
         }
         info!(sibling = %last.target, "adopting the cluster, as a sibling has");
-        Ok(last.stored.position.adoptions())
+        Ok(last.stored.position.history)
     }
 
     /// Reads the siblings that respond quickly.
@@ -250,10 +249,10 @@ async fn compare(own: &Client, sibling: &Client) -> Result<(SinkPosition, bool),
         theirs.ok_or_else(|| unusable("it has no sink tables, or this role cannot see them"))?;
     theirs.check_prefix(&ours.prefix)?;
     let is_comparable = match theirs.cluster == ours.cluster {
-        true if theirs.position.adoptions() > ours.position.adoptions() => {
+        true if theirs.position.history > ours.position.history => {
             return Err(Fault::Overtaken);
         }
-        true => theirs.position.adoptions() == ours.position.adoptions(),
+        true => theirs.position.history == ours.position.history,
         // A sibling that has not adopted our cluster yet still has changes of the previous one.
         false => database::has_history(own, theirs.cluster, theirs.position).await?,
     };

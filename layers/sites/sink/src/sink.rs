@@ -38,7 +38,7 @@ const BATCHES_MAX: usize = 16;
 /// The interval at which old rows are deleted.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The interval at which the sink checks the cluster's revision and epoch.
+/// The interval at which the sink checks the cluster's revision.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The configuration of a sink.
@@ -173,12 +173,13 @@ impl Sink {
             stored.check_prefix(&self.config.prefix)?;
             source.adoptions = match stored.position {
                 SinkPosition::START => siblings.adoptions(&stored, source.cluster).await?,
-                position => position.adoptions(),
+                position => position.history,
             };
             let tail = timeout.wait(database::tail(&connection.client, stored.position)).await?;
             let mismatch = self.mismatch(&stored, tail, &source).await?;
             if let Some(why) = &mismatch {
-                if self.config.adopt != Some(source.cluster) {
+                let is_successor = source.succeeds(&self.client, stored.cluster).await?;
+                if !is_successor && self.config.adopt != Some(source.cluster) {
                     return Err(Fault::Mismatch(format!(
                         "{why}, continue with --adopt-cluster {}, which keeps all rows and \
                          records a gap",
@@ -224,7 +225,7 @@ impl Sink {
         if stored.cluster != source.cluster {
             return Ok(Some(format!(
                 "it stores the history of cluster {}, but this is cluster {}; check --server. If \
-                 this cluster has replaced the old one, for example after `quorate restore`",
+                 this cluster has replaced the old one",
                 stored.cluster, source.cluster
             )));
         }
@@ -239,8 +240,8 @@ impl Sink {
         if !source.has_history_of(position) || source.agrees(&self.client, &range, tail).await? {
             return Ok(None);
         }
-        // A new history may have begun since `source` was read.
-        if SourceCluster::read(&self.client, &range).await?.history != source.history {
+        // A successor may have taken over since `source` was read.
+        if self.client.connection().links().cluster() != source.cluster {
             return Err(Fault::Overtaken);
         }
         Ok(Some(format!(
@@ -355,7 +356,7 @@ impl Sink {
         };
         tokio::select! {
             ended = self.write(connection, batches, (position, source)) => ended,
-            fault = check_history(&client, &range, *source, &metrics) => Err(fault),
+            fault = check_history(&client, &metrics) => Err(fault),
             ended = reading => ended,
         }
     }
@@ -452,29 +453,17 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
     (merged, None)
 }
 
-/// Polls the cluster's revision for the metrics. Returns if the cluster starts a new history, or falls behind the
-/// database. The watch cannot detect either case while the cluster's revision is below the database's position.
-async fn check_history(
-    client: &Router,
-    range: &Range,
-    mut known: SourceCluster,
-    metrics: &Metrics,
-) -> Fault {
+/// Polls the cluster's revision for the metrics. Returns if the cluster falls behind the database, which the watch cannot
+/// detect.
+async fn check_history(client: &Router, metrics: &Metrics) -> Fault {
     loop {
         sleep(CHECK_INTERVAL).await;
         let ours = Revision(metrics.revision.load(Relaxed));
         // The watch reports outages, so ignore them here.
-        let Ok((epoch, newest)) = source::newest(client).await else { continue };
+        let Ok(newest) = source::newest(client).await else { continue };
         metrics.newest.store(newest.0, Relaxed);
         if newest < ours {
             return Fault::Overtaken;
-        }
-        if epoch != known.epoch {
-            match SourceCluster::read(client, range).await {
-                Ok(source) if source.history != known.history => return Fault::Overtaken,
-                Ok(source) => known = source,
-                Err(_) => {}
-            }
         }
     }
 }

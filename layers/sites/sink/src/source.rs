@@ -2,26 +2,25 @@
 
 use std::time::Duration;
 
-use quorate_admin::Operator;
 use quorate_client::router::command::{
     CommandError, Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
 };
-use quorate_client::router::{QueryResult, ReadOptions, Router, ShardListing, poll};
+use quorate_client::router::{Level, ReadOptions, Router, ShardListing, poll};
 use quorate_client::{Error, Key, Revision};
 use quorate_delivery::is_receipt;
-use quorate_protocol::ids::{ClusterId, Epoch};
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::Watch;
+use quorate_transport::dial::stub::within;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::error::{Error as SinkError, Fault};
-use crate::position::{HISTORIES_PER_ADOPTION, SinkPosition, Tail};
+use crate::position::{SinkPosition, Tail};
 
 /// The timeout of a poll. If the prefix has no changes, the position advances about this often.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time to wait for the status of an unresponsive process.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest time without a response after which the sink still trusts the cluster's history. After a longer pause,
 /// the sink compares histories, because the cluster may have restarted from older disks.
@@ -41,8 +40,6 @@ const EMPTY: Revision = Revision(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SourceCluster {
     pub(crate) cluster: ClusterId,
-    pub(crate) epoch: Epoch,
-    pub(crate) history: u64,
     /// The number of times that the database has adopted a cluster, including any adoption of this cluster.
     pub(crate) adoptions: u64,
     /// The cluster has all changes after this revision.
@@ -102,32 +99,31 @@ async fn oldest(client: &Router, range: &Range) -> Result<Revision, Error> {
     Ok(oldest)
 }
 
-/// The newest revision, and its epoch.
-pub(crate) async fn newest(client: &Router) -> Result<(Epoch, Revision), Error> {
-    let QueryResult { applied, result, .. } = client.query(Txn::default(), read_options()).await?;
-    Ok((applied.epoch, result.revision))
+pub(crate) async fn newest(client: &Router) -> Result<Revision, Error> {
+    Ok(client.query(Txn::default(), read_options()).await?.result.revision)
 }
 
 impl SourceCluster {
     pub(crate) async fn read(client: &Router, range: &Range) -> Result<Self, Fault> {
-        // If a new history starts after this read, `oldest` is too low, and the next read detects that.
+        let cluster = || client.connection().links().cluster();
+        newest(client).await?;
+        let before = cluster();
         let oldest = oldest(client, range).await?;
-        let (epoch, newest) = newest(client).await?;
-        let status = Operator::new(client).status(STATUS_TIMEOUT).await;
-        // Use only nodes in the current epoch, because other nodes can still have the data of an older history.
-        let nodes = status.nodes.iter().filter_map(|node| node.status.as_ref().ok());
-        let mut current = nodes.filter(|node| node.applied.epoch == epoch);
-        let Some((cluster, node)) = current.find_map(|node| Some((node.cluster?, node))) else {
-            return Err(Fault::ClusterAway(format!("no node reports its status in epoch {epoch}")));
-        };
-        // Both recovery commands start a new history: `abandon-data` raises the incarnation, and `rebuild` keeps the
-        // incarnation but skips many epochs.
-        let history = node.incarnation.0 + epoch.0 / Epoch::SKIPPED_BY_REBUILD;
-        Ok(Self { cluster, epoch, history, adoptions: 0, oldest, newest })
+        let newest = newest(client).await?;
+        match cluster() == before {
+            true => Ok(Self { cluster: before, adoptions: 0, oldest, newest }),
+            false => Err(Fault::Overtaken),
+        }
+    }
+
+    /// Returns whether this cluster has replaced `old` in a recovery.
+    pub(crate) async fn succeeds(&self, client: &Router, old: ClusterId) -> Result<bool, Fault> {
+        let settings = client.calls(Level::Linearizable).settings(within(SETTINGS_TIMEOUT)).await;
+        Ok(settings.map_err(Error::from)?.lineage.succeeds(old))
     }
 
     pub(crate) fn position(&self, revision: Revision) -> SinkPosition {
-        SinkPosition { history: self.adoptions * HISTORIES_PER_ADOPTION + self.history, revision }
+        SinkPosition { history: self.adoptions, revision }
     }
 
     /// Returns whether the cluster has all changes after a position.
@@ -236,9 +232,7 @@ mod tests {
         let at = |history, revision| SinkPosition { history, revision: Revision(revision) };
         let source = |oldest| SourceCluster {
             cluster: ClusterId(7),
-            epoch: Epoch(3),
-            history: 2,
-            adoptions: 0,
+            adoptions: 2,
             oldest: Revision(oldest),
             newest: Revision(20),
         };
@@ -246,8 +240,8 @@ mod tests {
         assert!(!source(10).continues(at(2, 9)));
         assert!(!source(10).continues(at(1, 15)));
         assert!(!source(10).continues(SinkPosition::START));
-        assert!(source(1).continues(SinkPosition::START));
-        let adopted = SourceCluster { adoptions: 1, ..source(10) };
-        assert!(!adopted.continues(at(2, 15)) && adopted.continues(at(1_000_002, 15)));
+        assert!(SourceCluster { adoptions: 0, ..source(1) }.continues(SinkPosition::START));
+        let adopted = SourceCluster { adoptions: 3, ..source(10) };
+        assert!(!adopted.continues(at(2, 15)) && adopted.continues(at(3, 15)));
     }
 }

@@ -41,6 +41,7 @@ pub(super) fn leaderless(peer: u32) -> PeerStatus {
         is_registry_member: true,
         step: KNOWN,
         has_node: false,
+        has_retired_data: false,
     }
 }
 
@@ -113,6 +114,7 @@ impl Single {
             new: State::new(ClusterId(7), Settings::default()),
             node_cluster: None,
             has_node: false,
+            has_retired_data: false,
         };
         let now = Moment::default();
         Self {

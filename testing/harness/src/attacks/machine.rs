@@ -224,7 +224,7 @@ impl Machine {
     pub fn credentials(&self, who: &str) -> Credentials {
         let tls = self.has_tls.then(|| Tls::open(&self.certificate(who)).unwrap());
         let login = (!self.has_tls).then(|| Login::new(who.to_owned(), PASSWORD.to_owned()));
-        Credentials { tls, login, is_machine: false }
+        Credentials { tls, login, ..Credentials::default() }
     }
 
     pub async fn client(&self, who: &str) -> Client {

@@ -101,7 +101,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 53;
+const KINDS: usize = 54;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -123,8 +123,8 @@ fn kinds(command: &Command) -> Vec<usize> {
     };
     let of_operation = |operation: &Operation| match operation {
         Operation::Get(_) => 1,
-        Operation::Put(put) if put.lifetime.ttl().is_some() => 49,
-        Operation::Add(_) => 50,
+        Operation::Put(put) if put.lifetime.ttl().is_some() => 29,
+        Operation::Add(_) => 30,
         Operation::Put(_) => 20,
         Operation::Delete(_) | Operation::Txn(_) => 21,
         Operation::Publish(_) => 22,
@@ -140,11 +140,11 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::RaiseVersion { .. } => vec![5],
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
-        Command::Purge(Purge::Begin) => vec![51],
-        Command::Purge(Purge::Finish { .. }) => vec![52],
+        Command::Purge(Purge::Begin) => vec![31],
+        Command::Purge(Purge::Finish { .. }) => vec![32],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
-        Command::Shard(command) => vec![29 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
+        Command::Shard(command) => vec![33 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
         Command::RestoreCursor(_) => vec![28],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }

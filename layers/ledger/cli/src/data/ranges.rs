@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_admin::backup::{AsOf, left_out};
-use quorate_admin::restore::RestoreSource;
+use quorate_admin::import::ImportSource;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
@@ -146,7 +146,7 @@ pub(super) async fn import(
 ) -> Result<(), Failure> {
     let (opened, name) = open(path)?;
     // Check the whole file before writing any of it.
-    let mut checked = RestoreSource::new(&opened, name)?;
+    let mut checked = ImportSource::new(&opened, name)?;
     let mut all = 0;
     while let Some(put) = checked.next_key(name)? {
         if put.lifetime != Lifetime::PERMANENT {
@@ -171,10 +171,10 @@ pub(super) async fn import(
         outcome.map(drop).map_err(|error| failure(error).hint(resume))
     };
     let written =
-        RestoreSource::new(&opened, name)?.write_batches(name, skip, all, &Terminal, write).await;
+        ImportSource::new(&opened, name)?.write_batches(name, skip, all, &Terminal, write).await;
     progress("");
     written?;
-    let expiring = if let RestoreSource::Plain(_, expiring) = checked { expiring } else { 0 };
+    let expiring = if let ImportSource::Plain(_, expiring) = checked { expiring } else { 0 };
     print_message(&format!("imported {}{}", counted(all, "key"), left_out(expiring)));
     Ok(())
 }

@@ -1,44 +1,37 @@
-//! Writes a backup or an export to a cluster.
+//! Writes the keys of a backup or an export to a cluster.
 //!
 //! * `source`: reads the keys of a file.
-//! * `leases`: grants the leases of the keys.
-//! * `cursors`: restores cursors.
-//! * `setup`: restores settings, revoked certificates, users and roles.
+//! * `leases`: grants the leases of keys that come from etcd.
 
 mod source;
 mod leases;
-mod cursors;
-mod setup;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures::future::LocalBoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::router::command::{
     Command, Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router, ShardId};
 use quorate_client::shards::core::common_keys;
-use quorate_client::{Error, Key, LeaseId, Revision, Value};
-use quorate_protocol::command::Cursor;
-use quorate_protocol::jump;
+use quorate_client::{Error, Key, Revision, Value};
+use quorate_protocol::jump::{self, Jump};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
-use crate::backup::{BackupSetup, Ttls, left_out, list_missing};
+use crate::backup::{AsOf, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
-use setup::Setup;
 
 pub use leases::{LeasePlacement, grant_leases};
-pub use source::RestoreSource;
+pub use source::{ImportSource, bad as bad_backup};
 
-/// The maximum size of a `restore` transaction, in keys and in approximate bytes.
+/// The maximum size of an `import` transaction, in keys and in approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
 pub const BATCH_BYTES: usize = 512 << 10;
 
@@ -62,15 +55,21 @@ pub async fn jump_past(
 ) -> Result<(), Error> {
     let own = shard.query(Txn::default(), ReadOptions::default().timeout(timeout)).await?;
     let old = old.max(own.result.revision);
-    let revision = jump::by_clock(old, Timestamp(now_ms())).unwrap_or_else(|| {
-        progress.message(&format!(
-            "warning: this machine's clock is wrong, or revision {old} is ahead of it; a second \
-             recovery from the same data may reuse revision numbers"
-        ));
-        Revision(old.0.saturating_add(jump::REVISION_GAP))
-    });
+    let Jump { revision, is_by_clock } = jump::past(old, Timestamp(now_ms()));
+    if !is_by_clock {
+        progress.message(&wrong_clock(old));
+    }
     let options = ChangeOptions::default().timeout(timeout);
     shard.command(Command::SkipTo { revision }, options).await.map(drop)
+}
+
+/// Returns the warning for a jump that is not by the clock.
+#[must_use]
+pub fn wrong_clock(old: Revision) -> String {
+    format!(
+        "warning: this machine's clock is wrong, or revision {old} is ahead of it; a second \
+         recovery from the same data may reuse revision numbers"
+    )
 }
 
 /// Checks that a cluster with these patterns would accept a key and its value. The error gives the reason if not.
@@ -90,24 +89,22 @@ pub async fn known_patterns(client: &Router) -> Option<Patterns> {
     Patterns::compile(&Operator::new(client).settings(SETTINGS_TIMEOUT).await.ok()?).ok()
 }
 
-/// The destination and the options of a restore.
-pub struct Restore<'a> {
+/// The destination and the options of an import.
+pub struct Import<'a> {
     pub client: &'a Router,
     /// The timeout for each request.
     pub timeout: Duration,
-    /// The range of keys to restore from the file.
+    /// The range of keys to import from the file.
     pub range: Range,
-    /// Restricts the restore to the keys of one shard.
-    pub shard: Option<RestoredShard>,
-    /// Whether a partial backup is acceptable even if it lacks keys of the restored range.
+    /// Restricts the import to the keys of one shard.
+    pub shard: Option<ImportedShard>,
+    /// Whether a partial backup is acceptable even if it lacks keys of the imported range.
     pub accepts_partial: bool,
-    /// Returns the settings that can no longer be changed in this cluster, with their values.
-    pub fixed_settings: FixedSettings<'a>,
+    /// Whether the operator has chosen keys, and so does not mean to bring back a whole cluster.
+    pub is_selective: bool,
     pub existing: Existing,
     /// Only report what would be written.
     pub is_dry_run: bool,
-    /// Whether to restore users, settings and cursors even if this is not a complete restore into an empty cluster.
-    pub all: bool,
     /// The number of keys in the file that an earlier attempt has already written.
     pub skip: u64,
     /// The conditions that every write requires. They check that the caller still holds its locks.
@@ -117,23 +114,12 @@ pub struct Restore<'a> {
 
 /// A shard, and the ranges that it owns.
 #[derive(Clone, Debug)]
-pub struct RestoredShard {
+pub struct ImportedShard {
     pub id: ShardId,
     pub owned: Vec<Range>,
 }
 
-/// A setting that has become permanent, with the advice for an operator whose backup has another value.
-#[derive(Clone, Debug)]
-pub struct FixedSetting {
-    pub name: &'static str,
-    pub value: String,
-    pub advice: &'static str,
-}
-
-pub type FixedSettings<'a> =
-    fn(&'a Router, Duration) -> LocalBoxFuture<'a, Result<Vec<FixedSetting>, Error>>;
-
-/// The action to take if the cluster already has keys in the restored range.
+/// The action to take if the cluster already has keys in the imported range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
     Refuse,
@@ -141,7 +127,7 @@ pub enum Existing {
     Keep,
 }
 
-/// Counts what the restore did with the keys in the range.
+/// Counts what the import did with the keys in the range.
 #[derive(Debug, Default)]
 struct Counts {
     written: u64,
@@ -150,46 +136,22 @@ struct Counts {
     changed: u64,
 }
 
-impl Restore<'_> {
+impl Import<'_> {
     /// Validates the whole file, then writes it to the cluster. `file` is the name to use in messages.
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
-        let mut checked = RestoreSource::new(opened, file)?;
+        let mut checked = ImportSource::new(opened, file)?;
         let all = self.validate(&mut checked, file).await?;
-        self.check_empty(&self.range).await?;
-        let is_new_cluster =
-            self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
-        let (done, old, ttls, found) = match checked {
-            RestoreSource::Backup(reader) => {
+        let details = match checked {
+            ImportSource::Backup(reader, expiring) => {
                 self.check_complete(reader.missing(), file)?;
-                let done = ("restored", format!(" as of {}", reader.as_of()));
-                (done, Some(reader.as_of().highest()), reader.ttls().clone(), reader.into_setup())
+                self.check_revision(&reader.as_of(), file).await?;
+                format!(" as of {}{}", reader.as_of(), left_out(expiring))
             }
-            RestoreSource::Plain(_, expiring) => {
-                (("imported", left_out(expiring)), None, Ttls::new(), BackupSetup::default())
-            }
+            ImportSource::Plain(_, expiring) => left_out(expiring),
         };
-        // A single shard gets its users from the other shards.
-        let has_setup =
-            self.shard.is_none() && !(found.settings.is_empty() && found.access.is_empty());
-        let is_complete = is_new_cluster && self.range == Range::all();
-        let wants_setup = has_setup && (self.all || is_complete);
-        let settings = if wants_setup { found.settings.clone() } else { Vec::new() };
-        self.check_fixed(&settings, "nothing was written").await?;
-        let old = old.filter(|_| !self.is_dry_run);
-        if let Some(old) = old {
-            self.begin_backup(old, &found.cursors, is_new_cluster).await?;
-        }
-        let setup = (wants_setup && !self.is_dry_run)
-            .then(|| Setup::new(self.client, found, self.timeout, self.progress));
-        let mode = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
-        let resume = format!("{mode}{}", if wants_setup { " --all" } else { "" });
-        let mut limits_hold = Instant::now();
-        if let Some(setup) = &setup
-            && setup.raise_limits().await
-        {
-            limits_hold = Instant::now() + SETTINGS_DELAY;
-        }
+        self.check_empty(&self.range).await?;
+        let resume = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
         let mut counts = Counts::default();
         let write = async |puts, done| {
             let hint = match self.is_dry_run {
@@ -202,67 +164,49 @@ impl Restore<'_> {
             };
             let mut puts = puts;
             // Each repetition leaves out the keys that clients have created.
-            while !self.restore_batch((&mut puts, &ttls), limits_hold, &hint, &mut counts).await? {}
+            while !self.import_batch(&mut puts, &hint, &mut counts).await? {}
             Ok::<_, AdminError>(())
         };
-        RestoreSource::new(opened, file)?
+        ImportSource::new(opened, file)?
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
-        self.report(&counts, done);
+        self.report(&counts, &details);
         if all > 0 && counts.written + counts.kept == 0 && self.skip == 0 {
             self.progress
                 .message("the file has no keys in that range; --prefix does not rename keys");
         }
-        // Check again now, because the restored users may lock us out. But restore them in any case.
-        let still_fits = self.check_fixed(&settings, "the restored keys are unusable").await;
-        match setup {
-            Some(setup) => setup.finish().await.map_err(|error| {
-                error.hint(format!(
-                    "the keys were restored; to restore the users and settings, run the command again \
-                     with {resume} --skip {all}"
-                ))
-            })?,
-            None if wants_setup => {
-                self.progress.message("would also restore users and settings");
-            }
-            None if has_setup => {
-                self.progress
-                    .message(
-                    "users and settings were not restored; add --all to restore them too",
-                );
-            }
-            None => {}
-        }
-        still_fits
-    }
-
-    /// Returns a client for the shards that the restore changes.
-    fn restored_shards(&self) -> Result<Router, Error> {
-        self.shard.as_ref().map_or_else(|| Ok(self.client.clone()), |it| self.client.shard(it.id))
-    }
-
-    /// Prepares the cluster for the keys of a backup whose revision is `old`.
-    async fn begin_backup(
-        &self,
-        old: Revision,
-        saved: &[Cursor],
-        is_new_cluster: bool,
-    ) -> Result<(), Error> {
-        // A shard has lost its cursors together with its keys, even if clients have written new keys since.
-        let wants_cursors = is_new_cluster || self.all || self.shard.is_some();
-        if is_new_cluster {
-            self.skip_past_backup(old).await?;
-        }
-        if !wants_cursors {
-            return Ok(());
-        }
-        for range in &self.in_shard(&self.range) {
-            cursors::write(self.client, (saved, range), self.timeout, self.progress).await?;
-        }
         Ok(())
     }
 
-    /// Returns the parts of `range` that belong to the restored shard, or all of it.
+    /// Keeps an import from passing for a recovery, which would make revisions and fencing tokens fall.
+    async fn check_revision(&self, as_of: &AsOf, file: &Path) -> Result<(), AdminError> {
+        let mut own = Revision(0);
+        for (_, shard) in shards::each(self.client, self.timeout).await? {
+            // One unavailable shard need not stop an import into another.
+            let found =
+                shard.query(Txn::default(), ReadOptions::default().timeout(self.timeout)).await;
+            match found {
+                Err(_) if self.is_selective => {}
+                found => own = own.max(found?.result.revision),
+            }
+        }
+        if as_of.highest() <= own {
+            return Ok(());
+        }
+        let file = file.display();
+        let what = format!(
+            "{file} comes from a cluster with a higher revision than this one. To bring that cluster back, with its \
+             users and with rising revisions, run `quorate recover --from {file}`"
+        );
+        if !self.is_selective {
+            return Err(AdminError::refused(format!("nothing was written: {what}"))
+                .hint("to copy only its keys, add --prefix ''"));
+        }
+        self.progress.message(&format!("warning: {what}"));
+        Ok(())
+    }
+
+    /// Returns the parts of `range` that belong to the imported shard, or all of it.
     fn in_shard(&self, range: &Range) -> Vec<Range> {
         match &self.shard {
             Some(shard) => shard.owned.iter().filter_map(|it| common_keys(it, range)).collect(),
@@ -271,11 +215,11 @@ impl Restore<'_> {
     }
 
     fn wants(&self, key: &Key) -> bool {
-        let owns = |shard: &RestoredShard| shard.owned.iter().any(|range| range.contains(key));
+        let owns = |shard: &ImportedShard| shard.owned.iter().any(|range| range.contains(key));
         self.range.contains(key) && self.shard.as_ref().is_none_or(owns)
     }
 
-    /// Fails if a partial backup lacks some of the keys to restore, unless the caller accepts that.
+    /// Fails if a partial backup lacks some of the keys to import, unless the caller accepts that.
     fn check_complete(&self, missing: &[Range], file: &Path) -> Result<(), AdminError> {
         let wanted = self.in_shard(&self.range);
         let lacking = |missing| wanted.iter().filter_map(move |it| common_keys(it, missing));
@@ -285,44 +229,15 @@ impl Restore<'_> {
         }
         Err(AdminError::refused(format!(
             "{} is a partial backup without the keys {}, so nothing was written\nuse an older backup \
-             that has these keys, or add --partial to restore the others",
+             that has these keys, or add --partial to import the others",
             file.display(),
             list_missing(&lacking)
         )))
     }
 
-    /// Fails if one of the backup's settings can no longer take effect.
-    async fn check_fixed(
-        &self,
-        wanted: &[(String, String)],
-        outcome: &str,
-    ) -> Result<(), AdminError> {
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let fixed = match (self.fixed_settings)(self.client, self.timeout).await {
-            // A caller who may not read them may not restore settings either.
-            Err(Error::Refused(Refused::Denied(_))) => return Ok(()),
-            fixed => fixed?,
-        };
-        for FixedSetting { name, value, advice } in fixed {
-            if let Some((_, other)) = wanted.iter().find(|it| it.0 == name && it.1 != value) {
-                return Err(AdminError::refused(format!(
-                    "the backup has the {name} '{other}', but it is permanently set to '{value}' in \
-                     this cluster, so {outcome}\n{advice}"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads the whole file, and counts its keys. Fails if the cluster would refuse a key of an export. A
-    /// backup is not checked that way, because it can bring its own limits.
-    async fn validate(&self, source: &mut RestoreSource, file: &Path) -> Result<u64, AdminError> {
-        let patterns = match source {
-            RestoreSource::Plain(..) => known_patterns(self.client).await,
-            RestoreSource::Backup(_) => None,
-        };
+    /// Reads the whole file, and counts its keys. Fails if the cluster would refuse a key.
+    async fn validate(&self, source: &mut ImportSource, file: &Path) -> Result<u64, AdminError> {
+        let patterns = known_patterns(self.client).await;
         let mut count = 0;
         while let Some(put) = source.next_key(file)? {
             count += 1;
@@ -342,14 +257,14 @@ impl Restore<'_> {
         Ok(count)
     }
 
-    fn report(&self, Counts { written, kept, changed }: &Counts, (verb, details): (&str, String)) {
+    fn report(&self, Counts { written, kept, changed }: &Counts, details: &str) {
         self.progress.message(&match self.is_dry_run {
             true => format!(
                 "would write {written}, overwriting {changed}; nothing was changed",
                 written = counted(written, "key"),
                 changed = counted(changed, "different value")
             ),
-            false => format!("{verb} {written}{details}", written = counted(written, "key")),
+            false => format!("imported {written}{details}", written = counted(written, "key")),
         });
         if *kept > 0 {
             self.progress
@@ -357,30 +272,18 @@ impl Restore<'_> {
         }
     }
 
-    /// Restores the keys of a batch that are in the range and are allowed to be written, and removes the other keys from
+    /// Imports the keys of a batch that are in the range and are allowed to be written, and removes the other keys from
     /// the batch. Returns `false`, and writes nothing, if a client has created one of the keys meanwhile.
-    async fn restore_batch(
+    async fn import_batch(
         &self,
-        (puts, ttls): (&mut Vec<Put>, &Ttls),
-        limits_hold: Instant,
+        puts: &mut Vec<Put>,
         resume: &str,
         counts: &mut Counts,
     ) -> Result<bool, AdminError> {
         let failed = |error| AdminError::from(error).hint(resume);
         puts.retain(|put| self.wants(&put.key));
         let existing = self.read_existing(puts).await.map_err(failed)?;
-        // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock, or
-        // restart a TTL.
-        let stays = |put: &Put| {
-            existing.get(&put.key).is_some_and(|item| {
-                let is_held = match item.ttl {
-                    Some(ttl) => put.lifetime.ttl() == Some(ttl),
-                    None => item.lease != LeaseId::NONE && put.lifetime.lease() == item.lease,
-                };
-                let is_unchanged = is_held && put.value.as_ref() == Some(&item.value);
-                is_unchanged || self.existing == Existing::Keep
-            })
-        };
+        let stays = |put: &Put| self.existing == Existing::Keep && existing.contains_key(&put.key);
         counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;
         if self.is_dry_run {
             counts.written += puts.len() as u64;
@@ -396,9 +299,6 @@ impl Restore<'_> {
         if puts.is_empty() {
             return Ok(true);
         }
-        grant_leases(self.client, (puts, ttls), LeasePlacement::WithKeys, self.timeout)
-            .await
-            .map_err(failed)?;
         let is_missing = |put: &Put| Compare {
             range: Range::Key(put.key.clone()),
             relation: Relation::Equal,
@@ -406,7 +306,7 @@ impl Restore<'_> {
         };
         let compares =
             puts.iter().filter(|_| self.existing == Existing::Keep).map(is_missing).collect();
-        match self.write_batch((puts.clone(), compares), limits_hold, resume).await {
+        match self.write_batch((puts.clone(), compares), Instant::now(), resume).await {
             Ok(()) => counts.written += puts.len() as u64,
             Err(error)
                 if self.existing == Existing::Keep
@@ -420,14 +320,11 @@ impl Restore<'_> {
         Ok(true)
     }
 
-    /// Reads the current items for the keys in `puts`. Skips a key if its current item cannot affect what the restore
+    /// Reads the current items for the keys in `puts`. Skips a key if its current item cannot affect what the import
     /// writes or reports.
     async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
         let needs_all = self.is_dry_run || self.existing == Existing::Keep;
-        let may_be_held = |put: &Put| {
-            self.existing == Existing::Overwrite && put.lifetime.lease() != LeaseId::NONE
-        };
-        let wanted: Vec<_> = puts.iter().filter(|put| needs_all || may_be_held(put)).collect();
+        let wanted: Vec<_> = puts.iter().filter(|_| needs_all).collect();
         let options = ReadOptions::default().timeout(self.timeout);
         let read = async |put: &Put| {
             let keys_only = self.existing == Existing::Keep;
@@ -444,7 +341,7 @@ impl Restore<'_> {
         for part in self.in_shard(range) {
             let first = Get { limit: Some(1), keys_only: true, ..Get::of(part) };
             let has_key = match self.client.query(Txn::of([Operation::Get(first)]), options).await {
-                // A user can have permission to restore one prefix without permission to read other keys.
+                // A user can have permission to import one prefix without permission to read other keys.
                 Err(Error::Refused(Refused::Denied(_))) if *range != self.range => true,
                 Err(error @ Error::Refused(Refused::Denied(_))) => {
                     return Err(
@@ -471,7 +368,7 @@ impl Restore<'_> {
             let what =
                 self.shard.as_ref().map_or("this cluster".to_owned(), |it| it.id.to_string());
             let or = match &self.shard {
-                None if self.client.is_sharded() => "add --shard N to restore only one shard",
+                None if self.client.is_sharded() => "add --shard N to import only one shard",
                 _ => "use an empty cluster",
             };
             return Err(AdminError::refused(format!(
@@ -482,21 +379,10 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn skip_past_backup(&self, old: Revision) -> Result<(), Error> {
-        match self.skip_past(old).await {
-            Err(Error::Refused(Refused::Denied(_))) => self.progress.message(
-                "warning: revisions will be lower than in the backup, because only root can raise the \
-                 revision",
-            ),
-            outcome => outcome?,
-        }
-        Ok(())
-    }
-
-    /// Advances the revision of every restored shard far past `old`, a revision of another cluster. A client that resumes from a
+    /// Advances the revision of every shard far past `old`, a revision of another cluster. A client that resumes from a
     /// revision of that cluster gets a "compacted" error and reads again.
     pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
-        for (_, shard) in shards::each(&self.restored_shards()?, self.timeout).await? {
+        for (_, shard) in shards::each(self.client, self.timeout).await? {
             jump_past(&shard, old, self.timeout, self.progress).await?;
         }
         Ok(())
@@ -527,7 +413,7 @@ impl Restore<'_> {
         match committed.result.succeeded {
             true => Ok(()),
             false if has_conditions => Err(AdminError::refused(
-                "another client created one of the missing keys during the restore, or the lock was lost",
+                "another client created one of the missing keys during the import, or the lock was lost",
             )
             .hint(resume)),
             false => Err(ErrorKind::LockLost.into()),

@@ -1,4 +1,4 @@
-//! Grants the leases of restored keys, with their original ids and their full TTL.
+//! Grants the leases of imported keys, with their original ids and their full TTL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

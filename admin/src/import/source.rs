@@ -7,24 +7,24 @@ use std::iter::Enumerate;
 use std::path::Path;
 
 use quorate_client::Value;
-use quorate_client::router::command::Put;
+use quorate_client::router::command::{Lifetime, Put};
 use quorate_protocol::units::counted;
 use serde_json::Value as Json;
 
 use super::{BATCH_BYTES, BATCH_KEYS};
-use crate::backup::{BackupReader, BadBackup};
+use crate::backup::{BackupReader, BadBackup, SavedKey};
 use crate::json::{ITEM_FIELDS, put_from_json};
 use crate::{AdminError, Progress};
 
-/// A file that can be restored.
-pub enum RestoreSource {
-    Backup(BackupReader<BufReader<File>>),
-    /// An export: lines in the format of `list --json`, without a checksum. The second field counts the keys that were
-    /// skipped because they have a lease.
+/// A file that can be imported.
+pub enum ImportSource {
+    /// The second field counts the keys that were skipped because they have a lease.
+    Backup(Box<BackupReader<BufReader<File>>>, u64),
+    /// An export: lines in the format of `list --json`, without a checksum.
     Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
 
-impl RestoreSource {
+impl ImportSource {
     /// Reads `opened` from the beginning. `file` is the name to use in errors.
     pub fn new(mut opened: &File, file: &Path) -> Result<Self, AdminError> {
         let cannot = |error: io::Error| bad(file, &error.into());
@@ -33,7 +33,7 @@ impl RestoreSource {
         let start = from.fill_buf().map_err(cannot)?;
         // An empty file may be a truncated backup, so it is rejected as corrupt.
         Ok(match start.is_empty() || start.starts_with(br#"{"quorate_backup""#) {
-            true => Self::Backup(BackupReader::new(from)),
+            true => Self::Backup(Box::new(BackupReader::new(from)), 0),
             false => Self::Plain(from.split(b'\n').enumerate(), 0),
         })
     }
@@ -56,7 +56,7 @@ impl RestoreSource {
             let (puts, count) = self.next_batch(file)?;
             if count == 0 {
                 let why = format!(
-                    "{} was truncated during the restore, after {done}",
+                    "{} was truncated during the import, after {done}",
                     file.display(),
                     done = counted(done, "key")
                 );
@@ -85,10 +85,12 @@ impl RestoreSource {
         Ok((batch.into_values().collect(), count))
     }
 
-    /// Returns the write that restores the next key, or `None` at the end of the file.
+    /// Returns the write of the next key, or `None` at the end of the file.
     pub fn next_key(&mut self, file: &Path) -> Result<Option<Put>, AdminError> {
         let (lines, expiring) = match self {
-            Self::Backup(reader) => return reader.next_key().map_err(|why| bad(file, &why)),
+            Self::Backup(reader, expiring) => {
+                return next_of_backup(reader, expiring).map_err(|why| bad(file, &why));
+            }
             Self::Plain(lines, expiring) => (lines, expiring),
         };
         for (at, text) in lines {
@@ -124,7 +126,30 @@ impl RestoreSource {
     }
 }
 
-fn bad(file: &Path, why: &BadBackup) -> AdminError {
+/// Skips system keys, and keys with a lease. An import would give a lock's holder and its waiters one creation revision.
+fn next_of_backup(
+    reader: &mut BackupReader<impl BufRead>,
+    expiring: &mut u64,
+) -> Result<Option<Put>, BadBackup> {
+    while let Some(SavedKey { item, lease_ttl }) = reader.next_key()? {
+        if item.key.is_system() {
+            continue;
+        }
+        if lease_ttl.is_none() {
+            let lifetime = Lifetime::of_ttl(item.ttl);
+            return Ok(Some(Put {
+                headers: item.headers,
+                lifetime,
+                ..Put::of(item.key, item.value)
+            }));
+        }
+        *expiring += 1;
+    }
+    Ok(None)
+}
+
+/// Describes a file that cannot be used.
+pub fn bad(file: &Path, why: &BadBackup) -> AdminError {
     let message = format!("{} {why}", file.display());
     match why {
         BadBackup::Damaged { .. } => AdminError::refused(message),
