@@ -15,7 +15,7 @@ mod fixture;
 mod load;
 mod status_monitor;
 
-mod abandoned;
+mod recover;
 mod attacks;
 mod contents;
 mod damage;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use quorate_client::{Client, DEFAULT_TIMEOUT};
-use quorate_harness::{ask, assert_exit, exit_of, until};
+use quorate_harness::{Process, ask, assert_exit, exit_of, until};
 
 use super::fixture::Cluster;
 use super::load::{Load, SOME};
@@ -124,13 +124,16 @@ fn a_cluster_whose_servers_disk_is_lost_serves_on_and_follows_no_other_server() 
         }
         assert!(ask::server(&cluster.server_address).await.unwrap().nodes.is_empty());
 
-        // A restarted node refuses to join that cluster, and two of three nodes continue.
+        // A restarted node does not join that cluster, but waits for a recovery. Two of three nodes continue.
         let killed = members.iter().copied().find(|node| *node != view.coordinator).unwrap();
         cluster.kill(killed);
         let dir = cluster.nodes[&killed].dir.clone();
         let args = cluster.node_args(&dir, "127.0.0.1:0");
-        assert_exit(&exit_of(args).await, 3, &["belongs to cluster", "address"]);
-        load.progress(SOME).await;
+        let mut waiting = Process::start(args, &cluster.path("waiting.log")).await;
+        load.progress(10 * SOME).await;
+        assert!(waiting.is_alive());
+        assert!(ask::server(&cluster.server_address).await.unwrap().nodes.is_empty());
+        waiting.kill();
         load.finish_without_error().await;
         cluster.end();
     });

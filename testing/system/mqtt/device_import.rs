@@ -72,13 +72,18 @@ fn mosquittos_clients_log_in_with_the_passwords_of_mosquitto_passwd() {
 }
 
 #[tokio::test]
-async fn an_imported_password_survives_a_restore_but_not_a_new_password() {
+async fn an_imported_password_survives_a_recovery_but_not_a_new_password() {
     let old = Guarded::start();
     assert_eq!(import(&old, FILE), ["added"; 4]);
     assert_eq!(import(&old, FILE), ["unchanged"; 4]);
     old.run_ok(&["backup", "file"]);
     let cluster = Guarded(Brokers::start(1));
-    cluster.0.fleet.run_ok(&["restore", old.0.fleet.dir().join("file").to_str().unwrap()]);
+    cluster.0.fleet.run_ok(&[
+        "recover",
+        "--yes",
+        "--from",
+        old.0.fleet.dir().join("file").to_str().unwrap(),
+    ]);
     for name in ["pbkdf2", "sha512", "costly", "argon"] {
         assert!(accepts(&cluster, name, "secret").await, "{name}");
         assert!(!accepts(&cluster, name, "Secret").await, "{name}");

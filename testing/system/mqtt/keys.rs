@@ -3,7 +3,7 @@
 use quorate_admin::Operator;
 use quorate_client::router::Leases;
 use quorate_harness::mqtt_client::{Client, clean, persistent};
-use quorate_harness::{TIMEOUT, stderr};
+use quorate_harness::{TIMEOUT, stderr, wait_until};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 
@@ -64,7 +64,7 @@ async fn the_prefix_is_fixed_by_the_first_device() {
     let refused = brokers.fleet.run(&["settings", "set", "mqtt_prefix", "other/"]);
     assert!(stderr(&refused).contains("permanently set to 'home/'"));
 
-    // Reset the setting to its default, as a rebuild would.
+    // Reset the setting to its default, without the check that the command makes.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
     Operator::new(client.router()).set_setting("mqtt_prefix", "mqtt/", TIMEOUT).await.unwrap();
     brokers.fleet.kill(0);
@@ -76,20 +76,29 @@ async fn the_prefix_is_fixed_by_the_first_device() {
 }
 
 #[tokio::test]
-async fn a_restore_fails_if_a_device_has_already_fixed_another_prefix() {
+async fn a_recovery_from_a_backup_keeps_the_prefix_and_the_queued_messages_of_a_session() {
     let old = Brokers::start(1);
     old.fleet.run_ok(&["settings", "set", "mqtt_prefix", "iot/"]);
-    old.fleet.run_ok(&["write", "iot/lamp", "on"]);
-    let backup = old.fleet.dir().join("backup").to_str().unwrap().to_owned();
-    quorate_harness::succeeds(
-        old.fleet.command(&["user", "add", "root"]).env("QUORATE_NEW_PASSWORD", "long enough"),
-    );
-    let mut take = old.fleet.command(&["backup", &backup, "--user", "root"]);
-    quorate_harness::succeeds(take.env("QUORATE_PASSWORD", "long enough"));
+    let session = || persistent("valve");
+    let mut valve = Client::connect(&old.addresses[0], Version::V5, session()).await;
+    valve.subscribe("valve", QoS::AtLeastOnce).await;
+    valve.disconnect().await;
+    let mut sender = Client::connect(&old.addresses[0], Version::V5, clean("sender")).await;
+    sender.publish("valve", "close", false).await;
+    wait_until("the message is queued", || {
+        let listed = old.fleet.run_ok(&["device", "list", "--json"]);
+        serde_json::from_str::<serde_json::Value>(&listed).unwrap()["log"]["messages"] == 1
+    });
+    old.fleet.run_ok(&["backup", "backup"]);
+
     let new = Brokers::start(1);
-    Client::connect(&new.addresses[0], Version::V5, clean("early")).await.disconnect().await;
-    let restored = new.fleet.run(&["restore", &backup]);
-    let message = quorate_harness::stderr(&restored);
-    assert!(!restored.status.success() && message.contains("without --mqtt"), "{message}");
-    assert_eq!(new.fleet.run_ok(&["list", "--count"]), "0\n");
+    new.fleet.run_ok(&[
+        "recover",
+        "--yes",
+        "--from",
+        old.fleet.dir().join("backup").to_str().unwrap(),
+    ]);
+    assert_eq!(new.fleet.run_ok(&["settings", "get", "mqtt_prefix"]), "iot/\n");
+    let mut valve = Client::connect(&new.addresses[0], Version::V5, session()).await;
+    assert_eq!(valve.message().await.payload, "close");
 }

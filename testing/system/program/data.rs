@@ -364,12 +364,12 @@ fn a_backup_is_verified_and_restored() {
 
     let other = Detached::start(&["--temporary", "--nodes", "1"]);
     let file = dir.join("all").display().to_string();
-    let (code, _, said) = run(&other, &["restore", &file]);
-    assert!(code == 0 && said.starts_with("restored 702 keys as of revision"), "{said}");
+    let (code, _, said) = run(&other, &["recover", "--yes", "--from", &file]);
+    assert!(code == 0 && said.contains("has 702 keys"), "{said}");
     assert_eq!(run_ok(other.dir(), &["list"]), run_ok(dir, &["list"]));
-    let (code, _, said) = run(&other, &["restore", &file]);
+    let (code, _, said) = run(&other, &["import", &file]);
     assert!(code == 3 && said.contains("--merge"), "{said}");
-    run_ok(other.dir(), &["restore", &file, "--merge"]);
+    run_ok(other.dir(), &["import", &file, "--merge"]);
 
     let mut bytes = std::fs::read(dir.join("all")).unwrap();
     std::fs::write(dir.join("twice"), bytes.repeat(2)).unwrap();
@@ -378,7 +378,7 @@ fn a_backup_is_verified_and_restored() {
     bytes[middle] ^= 1;
     std::fs::write(dir.join("bad"), bytes).unwrap();
     assert_eq!(run(&cluster, &["verify", "bad"]).0, 3);
-    assert_eq!(run(&other, &["restore", &dir.join("bad").display().to_string(), "--merge"]).0, 3);
+    assert_eq!(run(&other, &["import", &dir.join("bad").display().to_string(), "--merge"]).0, 3);
     assert_eq!(run(&cluster, &["verify", "bytes"]).0, 2);
 }
 
@@ -460,7 +460,7 @@ fn changes_have_a_time_and_keys_are_read_as_of_one() {
     run_ok(dir, &["backup", "off", "--at", times[1]]);
     for value in ["on", "off"] {
         run_ok(dir, &["delete", "--all"]);
-        run_ok(dir, &["restore", value]);
+        run_ok(dir, &["import", value]);
         assert_eq!(run_ok(dir, &["list"]), format!("lamp\t{value}\n"));
     }
 }
@@ -474,8 +474,8 @@ fn backups_go_through_pipes() {
     let lines = run_ok(dir, &["export", "-"]);
     assert!(stdout(&run_script(dir, &["verify", "-"], &backup)).starts_with("complete: 2 keys"));
     let ways = [
-        (["restore", "-"], &backup),
-        (["restore", "/dev/stdin"], &backup),
+        (["import", "-"], &backup),
+        (["import", "/dev/stdin"], &backup),
         (["import", "-"], &lines),
     ];
     for (args, text) in ways {
@@ -484,21 +484,21 @@ fn backups_go_through_pipes() {
         assert_eq!(run_ok(dir, &["list"]), "a\t1\nb\t2\n", "{args:?}: {}", stderr(&output));
     }
 
-    // A truncated stream, as when the backup at the other end of a pipe fails, must restore nothing.
+    // A truncated stream, as when the backup at the other end of a pipe fails, must import nothing.
     run_ok(dir, &["delete", "--all"]);
     let most = backup.trim_end().rsplit_once('\n').unwrap().0;
-    for command in ["verify", "restore"] {
+    for command in ["verify", "import"] {
         let output = run_script(dir, &[command, "-"], most);
         assert_eq!(output.status.code(), Some(3));
         assert!(stderr(&output).contains("standard input is damaged"), "{}", stderr(&output));
     }
     assert_eq!(run_ok(dir, &["list"]), "");
-    let said = stderr(&run_script(dir, &["shell"], "restore -\n"));
+    let said = stderr(&run_script(dir, &["shell"], "import -\n"));
     assert!(said.contains("specify a file"), "{said}");
 }
 
 #[test]
-fn a_restore_brings_the_settings_and_the_keys_that_are_older_than_they() {
+fn a_recovery_brings_the_settings_and_the_keys_that_are_older_than_they() {
     let [old, new] = [0, 1].map(|_| Detached::start(&["--temporary", "--nodes", "1"]));
     let long = "k".repeat(2_000);
     run_ok(old.dir(), &["settings", "set", "key_bytes_max", "4KiB"]);
@@ -506,14 +506,7 @@ fn a_restore_brings_the_settings_and_the_keys_that_are_older_than_they() {
     run_ok(old.dir(), &["settings", "set", "value_pattern", "[0-9]+"]);
     run_ok(old.dir(), &["settings", "set", "value_bytes_max", "4B"]);
     let backup = run_ok(old.dir(), &["backup", "-"]);
-    let restore =
-        |args: &[&str]| run_script(new.dir(), &[&["restore", "-"], args].concat(), &backup);
-
-    let defaults = run_ok(new.dir(), &["settings"]);
-    let merged = stderr(&restore(&["--merge", "--skip", "1"]));
-    assert!(merged.contains("--all"), "{merged}");
-    assert_eq!(run_ok(new.dir(), &["settings"]), defaults);
-    let output = restore(&["--merge", "--all"]);
+    let output = run_script(new.dir(), &["recover", "--yes", "--from", "-"], &backup);
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(run_ok(new.dir(), &["read", &long]), "no digits\n");
     assert_eq!(run_ok(new.dir(), &["settings"]), run_ok(old.dir(), &["settings"]));

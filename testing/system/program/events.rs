@@ -266,10 +266,10 @@ async fn a_backup_and_an_export_keep_headers() {
     let put = Put { headers: b"\0\xff".to_vec().into(), ..Put::of("k".into(), "v".into()) };
     client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
     let mut last = Revision(0);
-    for (save, load) in [("backup", "restore"), ("export", "import")] {
+    for save in ["backup", "export"] {
         fleet.run_ok(&[save, save]);
         fleet.run_ok(&["delete", "k"]);
-        fleet.run_ok(&[load, save]);
+        fleet.run_ok(&["import", save]);
         let get = client.router().query(Txn::get("k"), ReadOptions::default());
         let item = get.await.unwrap().result.item().unwrap().clone();
         assert!(item.created > last);

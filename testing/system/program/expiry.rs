@@ -69,7 +69,7 @@ async fn a_connection_ends_with_the_certificate_of_its_user() {
 }
 
 #[test]
-fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
+fn an_expired_machine_is_not_ready_and_doctor_suggests_no_recovery() {
     let (mut fleet, http) = start(3);
     let authority = fleet.dir().join("quorate-certs");
     let past = SystemTime::now() - Duration::from_secs(60);
@@ -89,7 +89,7 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
     wait_until("doctor reaches the last machine", || {
         let output = fleet.run(&["doctor", "--tls", "quorate-certs/root"]);
         let said = stdout(&output) + &stderr(&output);
-        assert!(!said.contains("rebuild"), "{said}");
+        assert!(!said.contains("quorate recover"), "{said}");
         said.contains("the registry has no leader") && said.contains("certs renew")
     });
 

@@ -82,10 +82,9 @@ fn a_new_cluster_displaces_no_backup_until_it_is_restored() {
     fleet.run_ok(&["write", "k", "v"]);
     fleet.run_ok(&["backup", old]);
     replace_cluster(&mut fleet);
-    let refused = fleet.run(&["backup", "backups", "--keep", "1"]);
-    assert!(stderr(&refused).contains("the new backup was discarded"), "{}", stderr(&refused));
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
-    fleet.run_ok(&["restore", old]);
+    fleet.run_ok(&["backup", "backups", "--keep", "1"]);
+    assert!(fleet.dir().join(old).exists());
+    fleet.run_ok(&["recover", "--yes", "--from", old]);
     fleet.run_ok(&["backup", "backups", "--keep", "1"]);
     assert!(!fleet.dir().join(old).exists());
 }
@@ -151,6 +150,6 @@ fn machines_outside_the_registry_found_no_second_cluster_over_their_data() {
     for machine in [1, 2] {
         fleet.start(machine, 3, &[]);
     }
-    wait_until("all nodes answer", || fleet.run(&["rebuild", "--yes"]).status.success());
+    wait_until("all nodes answer", || fleet.run(&["recover", "--yes"]).status.success());
     assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "30s"]), "v\n");
 }

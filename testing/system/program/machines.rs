@@ -109,7 +109,7 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         wait_until("the removed machines end", || {
             fleet.has_ended(first) && fleet.has_ended(second)
         });
-        assert!(fleet.log(first).contains("it was removed"));
+        assert!(fleet.log(first).contains("was removed from the registry"));
         writer.progress();
     }
     let last = &all[fleet.coordinator()];
@@ -206,7 +206,7 @@ fn a_witness_votes_in_the_registry_and_holds_no_data() {
 }
 
 #[test]
-fn rebuild_explains_how_to_leave_out_a_witness() {
+fn a_cluster_with_a_witness_is_recovered() {
     let mut fleet = Fleet::new(3);
     let options: [&[&str]; 3] = [&[], &[], &["--witness"]];
     for (machine, options) in options.iter().enumerate() {
@@ -221,11 +221,8 @@ fn rebuild_explains_how_to_leave_out_a_witness() {
     for (machine, options) in options.iter().enumerate() {
         fleet.start(machine, 3, options);
     }
-    wait_until("rebuild refuses to skip the witness", || {
-        stderr(&fleet.run(&["rebuild", "--yes"])).contains("machines that store data as arguments")
-    });
-    let rebuild = ["rebuild", "--yes", &fleet.addresses[0], &fleet.addresses[1]];
-    wait_until("rebuild succeeds", || fleet.run(&rebuild).status.success());
+    fleet.run_ok(&["recover", "--yes"]);
+    wait_until("the cluster tolerates a failure", || fleet.status()["may_lose"] == 1);
     assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "30s"]), "v\n");
 }
 
@@ -245,7 +242,7 @@ fn machines_that_run_with_empty_disks_are_not_reported_as_down() {
             let is_wrong = [" down ", "start the machine", "start a majority"]
                 .iter()
                 .any(|wrong| said.contains(wrong));
-            said.contains("docs/runbooks/data-lost.md") && !is_wrong
+            said.contains("docs/runbooks/recover.md") && !is_wrong
         });
     }
 }
@@ -307,10 +304,11 @@ fn an_upgrade_is_finished_with_all_machines_and_a_stale_backup_needs_only_one() 
     let saved = fleet.run(&["backup", "stale", "--level", "stale"]);
     assert!(saved.status.success(), "{}", stderr(&saved));
     // The registry leader may still answer for a moment.
-    wait_until("the backup warns that it lacks the revocations", || {
-        let saved = fleet.run(&["backup", "later", "--level", "stale", "--force"]);
-        stderr(&saved).contains("no certificate revocations")
+    wait_until("no server leads", || {
+        fleet.run(&["settings", "--timeout", "500ms"]).status.code() == Some(5)
     });
+    let later = fleet.run_ok(&["backup", "-", "--level", "stale"]);
+    assert!(later.contains(r#""settings":{"#), "a node has a copy of the settings");
     assert!(fleet.run_ok(&["verify", "stale"]).starts_with("complete: 1 key "));
 }
 

@@ -192,14 +192,15 @@ fn undo_says_that_it_takes_back_only_the_end_of_an_import() {
 }
 
 #[test]
-fn a_second_restore_of_one_file_repeats_no_revision() {
+fn a_second_recovery_from_one_file_repeats_no_revision() {
     let source = Fleet::founded(1);
     source.run_ok(&["write", "k", "old"]);
     source.run_ok(&["backup", "file"]);
     let file = source.dir().join("file");
     let revisions = [(); 2].map(|()| {
         let fleet = Fleet::founded(1);
-        fleet.run_ok(&["restore", file.to_str().unwrap()]);
+        fleet.run_ok(&["recover", "--yes", "--from", file.to_str().unwrap()]);
+        fleet.run_ok(&["write", "k", "new"]);
         let read: Json = serde_json::from_str(&fleet.run_ok(&["read", "k", "--json"])).unwrap();
         read["revision"].as_u64().unwrap()
     });
@@ -207,7 +208,7 @@ fn a_second_restore_of_one_file_repeats_no_revision() {
 }
 
 #[test]
-fn a_quota_limits_one_prefix_and_survives_a_restore() {
+fn a_quota_limits_one_prefix_and_survives_a_recovery() {
     let fleet = Fleet::founded(1);
     fleet.run_ok(&["quota", "set", "a/", "1KiB"]);
     fleet.run_ok(&["write", "a/1", &"v".repeat(700)]);
@@ -221,7 +222,7 @@ fn a_quota_limits_one_prefix_and_survives_a_restore() {
 
     fleet.run_ok(&["backup", "file"]);
     let restored = Fleet::founded(1);
-    restored.run_ok(&["restore", fleet.dir().join("file").to_str().unwrap()]);
+    restored.run_ok(&["recover", "--yes", "--from", fleet.dir().join("file").to_str().unwrap()]);
     let listed = restored.run_ok(&["quota", "list", "--json"]);
     assert_eq!(serde_json::from_str::<Json>(&listed).unwrap(), usage);
     restored.run_ok(&["quota", "remove", "a/"]);
@@ -265,26 +266,26 @@ fn the_setting_for_the_newest_history_survives_a_restart() {
 }
 
 #[test]
-fn a_part_of_a_backup_is_restored_beside_newer_keys() {
+fn a_part_of_a_backup_is_imported_beside_newer_keys() {
     let fleet = Fleet::founded(1);
     fleet.run_ok(&["txn", "write a/1 old", "write a/2 old", "write b old", "write c old --ttl 1h"]);
     fleet.run_ok(&["backup", "file"]);
     let text = std::fs::read_to_string(fleet.dir().join("file")).unwrap();
     assert!(text.starts_with(r#"{"quorate_backup":2"#), "{text}");
     fleet.run_ok(&["txn", "write a/1 new", "delete a/2", "delete b"]);
-    let restore = |args: &[&str]| fleet.run(&[&["restore", "file"], args].concat());
+    let import = |args: &[&str]| fleet.run(&[&["import", "file"], args].concat());
     let values = || fleet.run_ok(&["list", "--to", "c"]);
 
-    assert_eq!(restore(&["--prefix", "a/"]).status.code(), Some(3));
-    let said = stderr(&restore(&["--merge", "--dry-run"]));
+    assert_eq!(import(&["--prefix", "a/"]).status.code(), Some(3));
+    let said = stderr(&import(&["--merge", "--dry-run"]));
     assert!(
-        said.contains("would overwrite a/1\n") && said.contains("would write 3 keys"),
+        said.contains("would overwrite a/1\n") && said.contains("would write 4 keys"),
         "{said}"
     );
     assert_eq!(values(), "a/1\tnew\n");
-    assert!(restore(&["--prefix", "a/", "--missing-only"]).status.success());
+    assert!(import(&["--prefix", "a/", "--missing-only"]).status.success());
     assert_eq!(values(), "a/1\tnew\na/2\told\n");
-    assert!(restore(&["--from", "b", "--to", "c"]).status.success());
+    assert!(import(&["--from", "b", "--to", "c"]).status.success());
     assert_eq!(values(), "a/1\tnew\na/2\told\nb\told\n");
     assert_eq!(fleet.run_ok(&["history", "a/1"]).lines().count(), 2, "the history stays");
 
@@ -292,11 +293,11 @@ fn a_part_of_a_backup_is_restored_beside_newer_keys() {
     fleet.run_ok(&["add", "n", "5", "--ttl", "1h"]);
     fleet.run_ok(&["backup", "counter"]);
     fleet.run_ok(&["add", "n", "100"]);
-    fleet.run_ok(&["restore", "counter", "--prefix", "n", "--merge"]);
+    fleet.run_ok(&["import", "counter", "--prefix", "n", "--merge"]);
     assert_eq!(fleet.run_ok(&["read", "n"]), "5\n");
 
     let new = Fleet::founded(1);
-    new.run_ok(&["restore", fleet.dir().join("file").to_str().unwrap()]);
+    new.run_ok(&["recover", "--yes", "--from", fleet.dir().join("file").to_str().unwrap()]);
     let ttl: Json = serde_json::from_str(&new.run_ok(&["ttl", "c", "--json"])).unwrap();
     assert!(ttl["ttl_ms"].as_u64().is_some_and(|ms| ms > 3_000_000), "{ttl}");
 }

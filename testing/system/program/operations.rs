@@ -150,7 +150,7 @@ async fn counters_and_ttls_are_the_same_in_every_front_end() {
     client.write_with("t", "y", WriteOptions::default().ttl(HOUR)).await.unwrap();
     fleet.run_ok(&["backup", "saved", "--at", &revision]);
     client.delete_all(Keys::all()).await.unwrap();
-    fleet.run_ok(&["restore", "saved"]);
+    fleet.run_ok(&["import", "saved"]);
     assert!(fleet.run_ok(&["read", "t", "--json"]).contains(r#""ttl_ms":3600000,"value":"x""#));
 }
 

@@ -306,7 +306,7 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     let tls = Tls::open(&authority).unwrap();
     let with = |user: &str, password: &str| {
         let login = Login::new(user.to_owned(), password.to_owned());
-        Credentials { tls: Some(Arc::clone(&tls)), login: Some(login), is_machine: false }
+        Credentials { tls: Some(Arc::clone(&tls)), login: Some(login), ..Credentials::default() }
     };
     let known = KnownCluster::with_credentials(with("root", "wrong"));
     let attempt = || {

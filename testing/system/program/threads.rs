@@ -14,8 +14,17 @@ use std::time::Duration;
 use quorate_harness::{Fleet, Process, free_pairs, wait_until, within};
 
 /// The threads that wait for sockets.
-const KILLED_HERE: [&str; 8] =
-    ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt", "relay"];
+const KILLED_HERE: [&str; 9] = [
+    "quorate",
+    "server",
+    "heartbeats",
+    "shard-recovery",
+    "http",
+    "etcd",
+    "mqtt",
+    "relay",
+    "keeper",
+];
 
 /// The threads that wait on a lock, so that `strace` cannot make them fail. Their panics are tested in
 /// `node/src/shell/job_thread.rs` and `server/src/shell/tests.rs`.

@@ -215,12 +215,12 @@ fn any_machine_may_go_and_status_says_what_is_left() {
 }
 
 #[test]
-fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
+fn a_cluster_whose_servers_have_lost_their_disks_is_recovered_at_other_addresses() {
     let cluster = Detached::start(&["--nodes", "3"]);
     let dir = cluster.dir();
     for n in 0..40 {
         if n == 20 {
-            // Node 3 misses the last writes. It later restarts first, and the rebuild must not use its stale data
+            // Node 3 misses the last writes. It later restarts first, and the recovery must not use its stale data
             // alone.
             run_ok(dir, &["up", "kill", "3"]);
         }
@@ -241,17 +241,19 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     let machines = [3, 2, 1].map(start);
 
     // The empty servers do not found a new cluster, because their nodes belong to an existing cluster.
-    wait_until("status suggests `quorate rebuild`", || {
+    wait_until("status suggests `quorate recover`", || {
         let status = quorate(dir, &["status", "--server", &all]).output().unwrap();
-        stdout(&status).contains("quorate rebuild")
+        stdout(&status).contains("quorate recover")
     });
-    // Without a terminal for the confirmation, `rebuild` only shows what the nodes have.
-    wait_until("rebuild lists every node and asks for --yes", || {
-        let output = quorate(dir, &["rebuild", "--server", &all]).output().unwrap();
+    // Without a terminal for the confirmation, `recover` only shows what the nodes have.
+    wait_until("recover lists every node and asks for --yes", || {
+        let output = quorate(dir, &["recover", "--server", &all]).output().unwrap();
         let said = stderr(&output);
-        output.status.code() == Some(2) && said.contains("n3 at") && said.contains("--yes")
+        output.status.code() == Some(2)
+            && stdout(&output).matches("\n127.").count() == 3
+            && said.contains("--yes")
     });
-    run_ok(dir, &["rebuild", "--yes", "--server", &all]);
+    run_ok(dir, &["recover", "--yes", "--server", &all]);
     // The new registry survives a crash of all machines directly after the command.
     drop(machines);
     let _machines = [3, 2, 1].map(start);

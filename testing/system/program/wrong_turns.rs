@@ -75,7 +75,8 @@ fn a_healthy_cluster_that_advertises_unreachable_addresses_is_not_reported_as_do
             && !quorate_harness::has_finding(&status, "no_spare")
     });
     let found = stdout(&fleet.run(&["doctor", "--timeout", "1s"]));
-    for advice in ["machine remove", "machine replace", "rebuild", "cluster is unavailable"] {
+    for advice in ["machine remove", "machine replace", "quorate recover", "cluster is unavailable"]
+    {
         assert!(!found.contains(advice), "{found}");
     }
 }
@@ -99,13 +100,14 @@ fn a_backup_overwrites_no_file_and_its_revisions_go_on() {
         read["revision"].as_u64().unwrap()
     };
     let before = revision(dir);
-    run_ok(new.dir(), &["restore", dir.join("file").to_str().unwrap()]);
+    run_ok(new.dir(), &["recover", "--yes", "--from", dir.join("file").to_str().unwrap()]);
+    run_ok(new.dir(), &["write", "k", "new"]);
     assert!(revision(new.dir()) > before + 1_000_000);
     ends(new.dir(), &format!("watch k --limit 1 --after {before}"), 3, "revision");
 
     // With --merge, the cluster keeps its history.
     run_ok(dir, &["delete", "k"]);
-    run_ok(dir, &["restore", "file", "--merge"]);
+    run_ok(dir, &["import", "file", "--merge"]);
     assert_eq!(revision(dir), before + 2);
 }
 

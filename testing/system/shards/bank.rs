@@ -146,8 +146,8 @@ async fn balances_in_backup(client: &Client) -> Result<Vec<i64>, Error> {
     }
     let mut reader = BackupReader::new(&bytes[..]);
     let puts = std::iter::from_fn(|| reader.next_key().unwrap());
-    let accounts = puts.filter(|put| all_accounts().contains(&put.key));
-    Ok(accounts.map(|put| number(&put.value.unwrap())).collect())
+    let accounts = puts.filter(|put| all_accounts().contains(&put.item.key));
+    Ok(accounts.map(|put| number(&put.item.value)).collect())
 }
 
 #[track_caller]

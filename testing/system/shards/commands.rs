@@ -200,11 +200,15 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
     );
 
     for shards in [1, 3] {
-        let new = Cluster::start(shards, 1);
-        if shards > 1 {
-            new.move_prefix("c/", 3);
+        let new = Cluster::apart(shards, 1);
+        new.fleet(1).run_ok(&["recover", "--yes", "--from", &file]);
+        for shard in 2..=shards {
+            new.fleet(1).run_ok(&["shard", "add", &new.fleet(shard).addresses[0]]);
         }
-        new.run_ok(&["restore", &file]);
+        if shards > 1 {
+            new.run_ok(&["shard", "move", "3", "--prefix", "c/"]);
+        }
+        new.run_ok(&["import", &file]);
         assert_eq!(ok(&new, "list"), ok(&cluster, "list"));
         let parts = new.block_on(ShardListing::all(
             new.client(1).router(),

@@ -8,8 +8,7 @@ use quorate_admin::Operator;
 use quorate_client::router::command::{Attempt, Operation, Put, ShardCommand, Txn};
 use quorate_client::router::{EntryId, ShardId};
 use quorate_harness::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
-use quorate_protocol::ids::{AttemptId, Incarnation};
-use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::ids::AttemptId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
@@ -162,11 +161,11 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     assert_eq!(json(&cluster, "shard move 2 --prefix a/")["keys"], 10);
 }
 
-/// Abandons a shard's data through the admin API, because `abandon-data` rejects a shard that is available.
+/// Recovers a shard that is available from its own data.
 pub(crate) fn begin_new_history(cluster: &Cluster, shard: u32) {
-    let command = AdminCommand::AbandonData { incarnation: Incarnation(0) };
-    let operator = Operator::new(cluster.operator.shard(shard).router());
-    cluster.block_on(operator.admin(command, quorate_harness::TIMEOUT)).unwrap();
+    let fleet = cluster.fleet(shard);
+    let id = fleet.status()["cluster"].as_str().unwrap().to_owned();
+    expect(&fleet.run(&["recover", "--yes", "--force", &id]), 0, "quorate shard resume");
 }
 
 #[test]
@@ -177,11 +176,11 @@ fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     expect(&run(&cluster, "shard resume 2"), 0, "nothing to resume");
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 3, "shard 2 is still running");
 
-    expect(&cluster.fleet(2).run(&["abandon-data", "--yes"]), 3, "needs no recovery");
+    expect(&cluster.fleet(2).run(&["recover", "--yes"]), 3, "the cluster is available");
     begin_new_history(&cluster, 2);
+    expect(&run(&cluster, "shard resume 2"), 2, "shard 2 will own a/*");
     wait_until("it is suspended", || column(&cluster, "state")[1] == "suspended");
     expect(&run(&cluster, "read a/001"), 3, "quorate shard resume");
-    expect(&run(&cluster, "shard resume 2"), 2, "shard 2 will own a/*");
     expect(&run(&cluster, "shard resume 2 --yes"), 0, "shard 2 now owns a/*");
     assert_eq!(cluster.run_ok(&["read", "a/001"]), "v\n");
 

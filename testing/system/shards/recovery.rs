@@ -41,16 +41,11 @@ fn restart_after(cluster: &mut Cluster, shard: u32, script: &str) {
 /// Loses the disk of a shard's node, but not its registry.
 fn lose_state(cluster: &mut Cluster, shard: u32) {
     restart_after(cluster, shard, "rm -r data-0/node");
-    wait_until("the data is abandoned", || {
-        run_at(cluster, shard, "abandon-data --yes").status.success()
-    });
+    expect(&run_at(cluster, shard, "recover --from nothing --yes"), 0, "is suspended");
 }
 
-fn rebuild(cluster: &Cluster, shard: u32) {
-    wait_until("the registry is rebuilt", || {
-        run_at(cluster, shard, "rebuild --yes").status.success()
-    });
-    cluster.wait_whole(shard);
+fn recover(cluster: &Cluster, shard: u32) {
+    expect(&run_at(cluster, shard, "recover --yes"), 0, "recovered");
 }
 
 fn revision_of(cluster: &Cluster, key: &str) -> u64 {
@@ -66,7 +61,6 @@ fn a_shard_that_has_lost_its_state_answers_for_no_key() {
     // Without the first shard, only its own registry can tell the second shard what it is.
     cluster.fleet_mut(1).kill(0);
     lose_state(&mut cluster, 2);
-    cluster.wait_whole(2);
     // The shard has lost its map too, so it cannot name the owner of a key.
     for line in ["write 1/k wrong --if-absent", "read 1/k", "backup - ", "role allow app app/"] {
         let output = run_at(&cluster, 2, &format!("{} --timeout 1s", line.trim()));
@@ -76,8 +70,8 @@ fn a_shard_that_has_lost_its_state_answers_for_no_key() {
 
     cluster.start_machine(1, 0, &[]);
     expect(&run(&cluster, "shard resume 2 --yes"), 0, "No shard has a usable copy of 2/*");
-    expect(&run(&cluster, "restore all.jsonl"), 3, "--shard N");
-    expect(&run(&cluster, "restore all.jsonl --shard 2"), 0, "restored 1 key");
+    expect(&run(&cluster, "import all.jsonl"), 3, "--shard N");
+    expect(&run(&cluster, "import all.jsonl --shard 2"), 0, "imported 1 key");
     assert_eq!(ok(&cluster, "read 1/k") + &ok(&cluster, "read 2/k"), "new\nold\n");
     expect(&run(&cluster, "status"), 0, "");
 }
@@ -97,7 +91,7 @@ fn an_emptied_first_shard_gets_the_map_and_the_users_back() {
     cluster.move_prefix("2/", 2);
     ok(&cluster, "write 2/k kept");
     lose_state(&mut cluster, 1);
-    expect(&run(&cluster, "shard resume 1 --yes"), 0, "shard 1 now owns ..2/, 20..");
+    expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "shard 1 now owns ..2/, 20..");
     assert_eq!(ok(&cluster, "read 2/k"), "kept\n");
     let as_alice = |key| {
         let mut write = cluster.command(&["write", key, "v"]);
@@ -134,7 +128,7 @@ fn a_routed_request_is_refused_by_a_cluster_that_is_not_that_shard() {
 }
 
 #[test]
-fn resume_keeps_the_newer_copy_when_both_shards_were_rebuilt() {
+fn resume_keeps_the_newer_copy_when_both_shards_were_recovered() {
     for order in [[2, 1], [1, 2]] {
         let mut cluster = Cluster::start(2, 1);
         ok(&cluster, "write 2/k old");
@@ -144,8 +138,8 @@ fn resume_keeps_the_newer_copy_when_both_shards_were_rebuilt() {
         ok(&cluster, "write 2/k new");
         restart_after(&mut cluster, 2, "rm -r data-0/server");
         restart_after(&mut cluster, 1, "rm -r data-0/* && mv before-move data-0/node");
-        rebuild(&cluster, 1);
-        rebuild(&cluster, 2);
+        recover(&cluster, 1);
+        recover(&cluster, 2);
         for shard in order {
             expect(&run(&cluster, &format!("shard resume {shard} --yes")), 0, "now owns");
         }
@@ -169,17 +163,17 @@ fn an_outdated_copy_is_saved_and_dropped_so_that_a_newer_backup_can_replace_it()
     ok(&cluster, "backup all.jsonl");
     cluster.fleet_mut(3).kill(0);
     restart_after(&mut cluster, 2, "rm -r data-0/* && mv before-move data-0/node");
-    rebuild(&cluster, 2);
+    recover(&cluster, 2);
     let resume = "shard resume 2 --replaces 3 --drop-outdated --save dropped --yes --timeout 3s";
     expect(&run(&cluster, resume), 0, "2/a/* is OUTDATED");
     assert!(std::fs::read_to_string(cluster.dir().join("dropped")).unwrap().contains("2/a/gone"));
-    ok(&cluster, "restore all.jsonl --shard 2 --missing-only");
+    ok(&cluster, "import all.jsonl --shard 2 --missing-only");
     assert_eq!(ok(&cluster, "read 2/a/k") + &ok(&cluster, "read 2/k"), "new\nold\n");
     expect(&run(&cluster, "read 2/a/gone"), 1, "");
 }
 
 #[test]
-fn a_restore_of_the_missing_keys_continues_while_a_client_creates_them() {
+fn an_import_of_the_missing_keys_continues_while_a_client_creates_them() {
     let cluster = start(1, 0);
     let client = cluster.client(1);
     let key = |number: u32| format!("k/{number:03}");
@@ -190,14 +184,14 @@ fn a_restore_of_the_missing_keys_continues_while_a_client_creates_them() {
     });
     ok(&cluster, "backup all.jsonl");
     ok(&cluster, "delete --prefix k/");
-    let mut restore = cluster.command(&["restore", "all.jsonl", "--missing-only"]);
-    let mut restore = restore.current_dir(cluster.dir()).spawn().unwrap();
+    let mut import = cluster.command(&["import", "all.jsonl", "--missing-only"]);
+    let mut import = import.current_dir(cluster.dir()).spawn().unwrap();
     let mut written = 0;
-    while restore.try_wait().unwrap().is_none() && written < 400 {
+    while import.try_wait().unwrap().is_none() && written < 400 {
         cluster.block_on(client.write(key(written), "new")).unwrap();
         written += 1;
     }
-    assert!(restore.wait_with_output().unwrap().status.success());
+    assert!(import.wait_with_output().unwrap().status.success());
     assert_eq!(ok(&cluster, "list k/").matches("new").count(), written as usize);
 }
 
@@ -220,9 +214,9 @@ fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
         "added shard 4",
     );
     expect(&run(&cluster, "shard resume 4 --replaces 2,3 --yes"), 0, "now owns 2/*, 3/*");
-    expect(&run(&cluster, "restore part.jsonl --shard 4"), 3, "is a partial backup");
+    expect(&run(&cluster, "import part.jsonl --shard 4"), 3, "is a partial backup");
     ok(&cluster, "write 3/k newest");
-    expect(&run(&cluster, "restore all.jsonl --shard 4 --missing-only"), 0, "restored 1 key");
+    expect(&run(&cluster, "import all.jsonl --shard 4 --missing-only"), 0, "imported 1 key");
     assert_eq!(
         ok(&cluster, "read 1/k") + &ok(&cluster, "read 2/k") + &ok(&cluster, "read 3/k"),
         "new\nold\nnewest\n"
@@ -348,11 +342,13 @@ fn the_first_shard_is_replaced() {
     cluster.fleet_mut(1).kill(0);
     expect(&run_at(&cluster, 2, "backup part.jsonl --partial"), 7, "PARTIAL");
     assert!(
-        std::fs::read_to_string(cluster.dir().join("part.jsonl")).unwrap().contains("role/app")
+        std::fs::read_to_string(cluster.dir().join("part.jsonl"))
+            .unwrap()
+            .contains(r#"{"system":"#)
     );
     expect(&run_at(&cluster, 2, &replace), 0, "quorate shard resume 1");
     expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "shard 1 now owns");
-    expect(&run_at(&cluster, 2, "restore all.jsonl --shard 1"), 0, "restored 1 key");
+    expect(&run_at(&cluster, 2, "import all.jsonl --shard 1"), 0, "imported 1 key");
     expect(&run_at(&cluster, 3, "shard move 2 --prefix 1/"), 0, "1 key moved");
     expect(&run_at(&cluster, 3, "shard move 1 --prefix 2/"), 0, "1 key moved");
     let read = |key: &str| stdout(&run_at(&cluster, 3, &format!("read {key}")));
@@ -362,28 +358,29 @@ fn the_first_shard_is_replaced() {
 }
 
 #[test]
-fn fencing_tokens_rise_through_a_move_a_restore_and_a_replacement() {
+fn fencing_tokens_rise_through_a_recovery_a_move_and_a_replacement() {
     let old = start(2, 0);
     ok(&old, "backup all.jsonl");
     let backup = old.dir().join("all.jsonl");
     let mut cluster = Cluster::apart(3, 1);
-    cluster.join(2);
-    cluster.move_prefix("2/", 2);
+    ok(&cluster, &format!("recover --yes --from {}", backup.display()));
+    ok(&cluster, &format!("shard add {}", addresses(&cluster, 2)));
+    ok(&cluster, "shard move 2 --prefix 2/");
     let mut tokens = vec![revision_of(&old, "2/k")];
-    ok(&cluster, &format!("restore {}", backup.display()));
+    ok(&cluster, &format!("import {}", backup.display()));
     tokens.push(revision_of(&cluster, "2/k"));
     for shard in [1, 2] {
-        cluster.move_prefix("2/", shard);
+        ok(&cluster, &format!("shard move {shard} --prefix 2/"));
         ok(&cluster, "write 2/k moved");
         tokens.push(revision_of(&cluster, "2/k"));
     }
     ok(&cluster, "delete 2/k");
-    ok(&cluster, &format!("restore {} --shard 2", backup.display()));
+    ok(&cluster, &format!("import {} --shard 2", backup.display()));
     tokens.push(revision_of(&cluster, "2/k"));
-    cluster.join(3);
+    ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
     cluster.fleet_mut(2).kill(0);
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns");
-    let restored = run(&cluster, &format!("restore {} --shard 3", backup.display()));
+    let restored = run(&cluster, &format!("import {} --shard 3", backup.display()));
     assert!(restored.status.success() && !stderr(&restored).contains("clock"), "{restored:?}");
     tokens.push(revision_of(&cluster, "2/k"));
     assert!(tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");

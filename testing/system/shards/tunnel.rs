@@ -157,8 +157,7 @@ fn without_a_relay_a_healthy_cluster_gets_no_destructive_advice() {
             let mut command = command(&fleet, &tunnel, line);
             let output = outside.run(|| command.output().unwrap());
             let said = stdout(&output) + &stderr(&output);
-            let advice =
-                ["quorum is lost", "machine remove", "machine replace", "abandon", "rebuild"];
+            let advice = ["quorum is lost", "machine remove", "machine replace", "quorate recover"];
             assert!(!advice.iter().any(|words| said.contains(words)), "{said}");
             assert!(!output.status.success(), "this client can do nothing: {said}");
         }

@@ -198,14 +198,9 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
 fn an_operators_command_says_that_it_needs_a_machine() {
     let fleet = Fleet::founded(1);
     let observer = Observer::of(&fleet, &[]);
-    for command in [
-        "machine drain 1",
-        "machine add 127.0.0.1:1",
-        "upgrade finish",
-        "abandon-data --yes",
-        "rebuild --yes",
-        "settings set one_copy on",
-    ] {
+    for command in
+        ["machine drain 1", "machine add 127.0.0.1:1", "upgrade finish", "settings set one_copy on"]
+    {
         let words: Vec<_> = command.split(' ').collect();
         expect(&observer.run(&words), 5, "requires a machine of the cluster");
     }
@@ -213,7 +208,7 @@ fn an_operators_command_says_that_it_needs_a_machine() {
 }
 
 #[test]
-fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
+fn an_observer_and_its_files_give_the_same_backup_as_the_cluster() {
     let mut fleet = Fleet::founded(1);
     fleet.run_ok(&["settings", "set", "history_bytes", "7MiB"]);
     fleet.run_ok(&["role", "allow", "app", "app/"]);
@@ -226,41 +221,33 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     wait_until("it has the setting", || {
         observer.run_ok(&["settings"]) == fleet.run_ok(&["settings"])
     });
-    let wanted = fleet.run_ok(&["backup", "-"]);
+    // The first line has the time, and the last one has a checksum of it.
+    let body = |backup: String| {
+        backup.split_once('\n').unwrap().1.trim_end().rsplit_once('\n').unwrap().0.to_owned()
+    };
+    let wanted = body(fleet.run_ok(&["backup", "-"]));
     let exported = fleet.run_ok(&["export", "-", "--prefix", "app/1"]);
-    assert!(wanted.contains(r#""system":"role/app""#) && wanted.contains("7MiB"));
+    assert!(wanted.contains(r#"{"system":"#) && wanted.contains("7MiB"));
     // Avoid `assert_eq!`, because the backups are too long to print.
-    assert!(observer.run_ok(&["backup", "-"]) == wanted);
+    assert!(body(observer.run_ok(&["backup", "-"])) == wanted);
     fleet.kill(0);
-    assert!(observer.run_ok(&["backup", "-", "--level", "stale"]) == wanted);
+    assert!(body(observer.run_ok(&["backup", "-", "--level", "stale"])) == wanted);
 
     observer.stop();
     let dir = fleet.dir();
     let data = observer.data.to_str().unwrap();
-    let made = fleet.run(&["backup", "all.jsonl", "--checkpoint", data]);
-    expect(&made, 0, "the checkpoint was written ");
-    expect(&fleet.run(&["backup", "none", "--checkpoint", "all.jsonl"]), 2, "looks like a backup");
-    expect(
-        &fleet.run(&["backup", "none", "--checkpoint", data, "--max-age", "1s"]),
-        2,
-        "--max-age",
-    );
-    assert!(std::fs::read_to_string(dir.join("all.jsonl")).unwrap() == wanted);
-    assert!(fleet.run_ok(&["export", "-", "--prefix", "app/1", "--checkpoint", data]) == exported);
+    let made = fleet.run(&["backup", "all.jsonl", "--from", data]);
+    expect(&made, 0, "last write was at");
+    expect(&fleet.run(&["backup", "none", "--from", "all.jsonl"]), 2, "is a file");
+    expect(&fleet.run(&["backup", "none", "--from", data, "--max-age", "1s"]), 2, "--max-age");
+    assert!(body(std::fs::read_to_string(dir.join("all.jsonl")).unwrap()) == wanted);
+    assert!(fleet.run_ok(&["export", "-", "--prefix", "app/1", "--from", data]) == exported);
 
-    // The checkpoint file may have any name, but the backup then lacks the settings, which are in another file.
     let mut bytes = std::fs::read(observer.data.join("checkpoint")).unwrap();
-    std::fs::write(dir.join("checkpoint.older"), &bytes).unwrap();
-    expect(
-        &fleet.run(&["backup", "older", "--checkpoint", "checkpoint.older"]),
-        0,
-        "but no settings",
-    );
-    expect(&fleet.run(&["verify", "older"]), 0, "complete: 13 keys");
     bytes[5_000] ^= 1;
-    std::fs::write(dir.join("flipped"), &bytes).unwrap();
-    expect(&fleet.run(&["backup", "none", "--checkpoint", "flipped"]), 3, "is damaged");
-    expect(&fleet.run(&["backup", "none", "--checkpoint", "."]), 2, "./checkpoint does not exist");
+    std::fs::write(observer.data.join("checkpoint"), &bytes).unwrap();
+    expect(&fleet.run(&["backup", "none", "--from", data]), 3, "is damaged");
+    expect(&fleet.run(&["backup", "none", "--from", "."]), 3, "has no data of a cluster");
     let mut names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(!names.any(|name| name.to_string_lossy().starts_with("none")));
 }

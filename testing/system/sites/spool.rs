@@ -206,7 +206,7 @@ fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
-    fleet.run_ok(&["restore", "backup"]);
+    fleet.run_ok(&["recover", "--yes", "--from", "backup"]);
     let restored = mark(&fleet);
     device.signal(Signal::CONT);
     assert_ends((device.finish(), device.log()), 0, "has no record of lines 2 to 2");

@@ -10,7 +10,7 @@ use quorate_harness::{stderr, succeeds, until};
 use crate::block_on;
 
 #[test]
-fn a_rebuild_keeps_users_and_revoked_certificates() {
+fn a_recovery_keeps_users_and_revoked_certificates() {
     block_on(async {
         let mut machine = Machine::with_certificates().await;
         machine.run_ok("root", &["write", "secret", "v"]);
@@ -23,8 +23,8 @@ fn a_rebuild_keeps_users_and_revoked_certificates() {
         machine.kill();
         std::fs::remove_dir_all(machine.data().join("server")).unwrap();
         machine.start(&machine.server.clone(), &[]).await;
-        until("the registry is rebuilt", async || {
-            let output = machine.command(Some("first"), &["rebuild", "--yes"]).output().unwrap();
+        until("the cluster is recovered", async || {
+            let output = machine.command(Some("first"), &["recover", "--yes"]).output().unwrap();
             if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
         })
         .await;
@@ -46,7 +46,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
         old.run_ok("root", &["backup", "all"]);
 
         let new = Machine::plain().await;
-        succeeds(new.command(None, &["restore"]).arg(old.path("all")));
+        succeeds(new.command(None, &["recover", "--yes", "--from"]).arg(old.path("all")));
         let anonymous = new.command(None, &["read", "app/k"]).output().unwrap();
         assert!(stderr(&anonymous).contains("requires a login"), "{}", stderr(&anonymous));
         // The passwords must still work, although they were hashed with the old cluster's salt.

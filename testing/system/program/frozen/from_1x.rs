@@ -15,7 +15,7 @@ use quorate_transport::wire::hello::HELLO_BYTES;
 use super::{KEYS, check_backup, check_limits, frozen_dir, unpack};
 
 /// The words with which every refusal names the way out.
-const WAY_OUT: &[&str] = &["Quorate 1.x", "`quorate backup FILE`", "`quorate restore FILE`"];
+const WAY_OUT: &[&str] = &["Quorate 1.x", "`quorate backup FILE`", "`quorate recover --from FILE`"];
 
 fn words(line: &str) -> Vec<OsString> {
     line.split(' ').map(Into::into).collect()
@@ -33,7 +33,8 @@ fn a_backup_of_1_0_is_restored() {
 
 #[test]
 fn a_backup_of_1_1_is_restored() {
-    let cluster = check_backup(files_of("1.1.0").path(), KEYS);
+    // Release 1.1 gave a key with a TTL a lease, and `import` skips such keys.
+    let cluster = check_backup(files_of("1.1.0").path(), &KEYS.replace("leased\tyes\n", ""));
     check_limits(|words| run_ok(cluster.dir(), words));
 }
 
@@ -49,7 +50,7 @@ async fn a_data_directory_of_1_x_is_refused_and_left_alone() {
             (format!("server --listen {own} --data {dir}/first/server"), 2),
             (format!("node --listen {own} --server {other} --data {dir}/first/node"), 2),
             (format!("observe {other} --listen {own} --data {dir}/observer"), 2),
-            (format!("backup {dir}/new --checkpoint {dir}/observer"), 3),
+            (format!("backup {dir}/new --from {dir}/observer"), 3),
         ] {
             leaves_alone(files.path(), words(&line), code, WAY_OUT).await;
         }

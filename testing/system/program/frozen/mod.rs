@@ -41,10 +41,13 @@ fn unpack(archive: &Path) -> tempfile::TempDir {
     dir
 }
 
-/// Restores the backup in `dir` into a new cluster, checks its keys and users, and returns the cluster.
+/// Recovers the backup in `dir` as a new cluster, checks its keys and users, and returns the cluster.
 fn check_backup(dir: &Path, keys: &str) -> Detached {
     let cluster = Detached::start(&["--nodes", "1"]);
-    run_ok(cluster.dir(), &["restore", dir.join("backup").to_str().unwrap()]);
+    let backup = dir.join("backup");
+    run_ok(cluster.dir(), &["recover", "--yes", "--from", backup.to_str().unwrap()]);
+    // The backup is of two shards.
+    run_ok(cluster.dir(), &["import", backup.to_str().unwrap()]);
     assert_eq!(run_ok(cluster.dir(), &["list"]), keys);
     assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
     cluster

@@ -88,6 +88,16 @@ async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_i
 }
 
 #[test]
+fn the_files_of_an_observer_are_read_with_tls() {
+    let secured = Secured::start(&[]);
+    secured.administer("write secret v");
+    let observer = secured.observer(&[]);
+    observer.wait_current();
+    let exported = secured.administer(&format!("export - --from {}", observer.address));
+    assert!(exported.contains("secret"), "{exported}");
+}
+
+#[test]
 fn an_observer_whose_certificate_is_revoked_stops_and_keeps_its_data() {
     let secured = Secured::start(&[]);
     let mut observer = secured.observer(&[]);

@@ -1,12 +1,9 @@
-//! Restarts, snapshots, and new histories.
-
-use std::time::Instant;
+//! Restarts, snapshots, and recoveries.
 
 use quorate_client::Client;
 use quorate_client::router::command::Txn;
 use quorate_client::router::{Level, ReadOptions};
 use quorate_harness::{Fleet, stdout, succeeds, wait_until};
-use quorate_node::checkpoint;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::AGE_UNKNOWN;
 
@@ -80,70 +77,35 @@ async fn an_observer_that_was_away_for_longer_than_the_log_copies_the_state() {
     observer.wait_current();
     assert!(observer.log().contains("the state is copied"));
     assert_eq!(observer.status().unwrap().keys, 70);
-    assert!(!observer.data.join("checkpoint.older").exists(), "it is the same history");
+    assert!(!observer.data.join("retired").exists(), "it is the same history");
     // After the snapshot transfer, the observer follows the log again. The majority read also checks that its
     // fingerprint matches the cluster's.
     observer.run_ok(&["write", "k", "v"]);
     assert_eq!(observer.run_ok(&["read", "k"]), "v\n");
 }
 
-#[track_caller]
-fn assert_older_is_kept(observer: &Observer, revision: Revision) {
-    let older = checkpoint::load_file(&observer.data.join("checkpoint.older"), None);
-    assert_eq!(older.unwrap().expect("it is kept").revision(), revision);
-    assert!(revision_of(observer) > revision);
-    assert!(observer.log().contains("the last state of the old history was kept"));
-}
-
 #[test]
-fn an_observer_follows_a_rebuild_that_has_lost_nothing() {
+fn an_observer_follows_two_recoveries_from_the_same_copy() {
     let mut fleet = Fleet::founded(1);
-    let observer = Observer::of(&fleet, &[]);
     fleet.run_ok(&["write", "k", "old"]);
-    wait_for_value(&observer, "k", "old");
-    let before = revision_of(&observer);
-
-    fleet.kill(0);
-    std::fs::remove_dir_all(fleet.dir().join("data-0/server")).unwrap();
-    fleet.start(0, 1, &[]);
-    wait_until("it is rebuilt", || fleet.run(&["rebuild", "--yes"]).status.success());
-    observer.run_ok(&["write", "k", "new", "--timeout", "60s"]);
-    wait_for_value(&observer, "k", "new");
-    // The observer's state is part of the new history, so it has lost nothing.
-    assert!(revision_of(&observer).0 > before.0 + 1_000);
-    assert_eq!(observer.run_ok(&["read", "k"]), "new\n");
-}
-
-#[test]
-fn an_observer_follows_a_second_rebuild_from_the_same_copy() {
-    let mut fleet = Fleet::founded(1);
     let observer = Observer::of(&fleet, &[]);
-    let stop_and_run = |fleet: &mut Fleet, script: &str| {
+    let mut before = revision_of(&observer);
+    for (script, value) in
+        [("cp -a data-0 copy", "first"), ("rm -r data-0/node; mv copy/node data-0", "second")]
+    {
         fleet.kill(0);
-        succeeds(std::process::Command::new("sh").args(["-ec", script]).current_dir(fleet.dir()));
+        let script = format!("{script}; rm -r data-0/server");
+        succeeds(std::process::Command::new("sh").args(["-ec", &script]).current_dir(fleet.dir()));
         fleet.start(0, 1, &[]);
-    };
-    let rebuild_and_write = |fleet: &Fleet, value: &str| {
-        wait_until("it is rebuilt", || fleet.run(&["rebuild", "--yes"]).status.success());
-        fleet.run_ok(&["write", "k", value, "--timeout", "60s"]);
+        // The observer's address lets the second recovery know of the first, whose machine has lost its disk.
+        let machine = &fleet.addresses[0];
+        fleet.run_ok(&["recover", machine, &observer.address, "--from", machine, "--yes"]);
+        fleet.run_ok(&["write", "k", value]);
         wait_for_value(&observer, "k", value);
-    };
-    let epoch = || observer.status().and_then(|status| status.view).map(|view| view.epoch);
-    stop_and_run(&mut fleet, "rm -r data-0/server; cp -a data-0 copy");
-    rebuild_and_write(&fleet, "first");
-    let first_jump = Instant::now();
-    for _ in 0..3 {
-        let before = epoch();
-        stop_and_run(&mut fleet, "true");
-        wait_until("the epoch rises", || epoch() > before);
+        assert!(revision_of(&observer) > before);
+        before = revision_of(&observer);
     }
-    let highest = epoch();
-    wait_until("the next jump will differ", || first_jump.elapsed().as_secs() >= 2);
-
-    stop_and_run(&mut fleet, "rm -r data-0; mv copy data-0");
-    rebuild_and_write(&fleet, "second");
-    assert!(observer.data.join("checkpoint.older-2").exists());
-    wait_until("it has the new view", || epoch().is_some_and(|now| Some(now) < highest));
+    assert_eq!(std::fs::read_dir(observer.data.join("retired")).unwrap().count(), 2);
 }
 
 /// Starts three machines and an observer, and writes the key `lost` to only the observer and two machines. Those two
@@ -175,22 +137,27 @@ fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision) {
     (fleet, observer, before)
 }
 
-fn follows_a_new_history(command: &str) {
-    let (fleet, observer, before) = lose_a_write(command == "rebuild");
-    wait_until(command, || fleet.run(&[command, "--yes"]).status.success());
-    fleet.run_ok(&["write", "k", "new", "--timeout", "60s"]);
+#[test]
+fn an_observer_retires_what_a_recovery_has_lost() {
+    let (fleet, observer, before) = lose_a_write(false);
+    fleet.run_ok(&["recover", "--yes"]);
+    fleet.run_ok(&["write", "k", "new"]);
     wait_for_value(&observer, "k", "new");
     assert_eq!(observer.run(&["read", "lost", "--timeout", "60s"]).status.code(), Some(1));
-    assert_older_is_kept(&observer, before);
+    assert!(revision_of(&observer) > before);
+    let retired =
+        std::fs::read_dir(observer.data.join("retired")).unwrap().next().unwrap().unwrap();
+    assert!(
+        fleet.run_ok(&["export", "-", "--from", retired.path().to_str().unwrap()]).contains("lost")
+    );
     observer.run_ok(&["write", "k", "newer", "--timeout", "60s"]);
 }
 
 #[test]
-fn after_abandon_data_an_observer_keeps_what_was_lost_in_a_file() {
-    follows_a_new_history("abandon-data");
-}
-
-#[test]
-fn after_a_rebuild_an_observer_keeps_what_was_lost_in_a_file() {
-    follows_a_new_history("rebuild");
+fn a_cluster_is_recovered_from_its_observer() {
+    let (fleet, observer, _) = lose_a_write(true);
+    fleet.run_ok(&["recover", "--yes", "--from", &observer.address]);
+    assert_eq!(fleet.run_ok(&["read", "lost"]), "v\n");
+    fleet.run_ok(&["write", "k", "new"]);
+    wait_for_value(&observer, "k", "new");
 }

@@ -76,7 +76,7 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
 }
 
 #[test]
-fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
+fn a_database_adopts_a_recovered_cluster_by_itself_and_its_siblings_follow() {
     let site = Site::start();
     let [first, late, new] = ["first", "late", "added"].map(|it| site.schema(it));
     site.apply([put("a", "saved")]);
@@ -87,24 +87,20 @@ fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
     site.catch_up(&first, &[]);
 
     let restored = Fleet::founded(1);
-    restored.run_ok(&["restore", backup.to_str().unwrap()]);
+    restored.run_ok(&["recover", "--yes", "--from", backup.to_str().unwrap()]);
     let run = |url: &str, more: &[&str], code| {
         let mut sink = site.sink(url, &["--once", "--server", &restored.addresses[0]]);
         let output = sink.args(more).output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
         stderr(&output)
     };
-    let id = named_cluster(&run(&first, &[], 2));
-    run(&first, &["--adopt-cluster", "1"], 2);
-    assert_eq!(named_cluster(&run(&new, &["--fill-from", &first], 2)), id);
-
-    run(&first, &["--adopt-cluster", &id], 0);
-    run(&late, &["--adopt-cluster", &id, "--fill-from", &first], 0);
+    run(&first, &[], 0);
+    run(&late, &["--fill-from", &first], 0);
     run(&new, &["--fill-from", &first], 0);
     restored.run_ok(&["write", "sensors/c", "after"]);
     for (url, schema) in [(&first, "first"), (&late, "late"), (&new, "added")] {
         run(url, &[], 0);
-        assert_eq!(story(&site, schema), "saved, unsaved, new history, saved, after", "{schema}");
+        assert_eq!(story(&site, schema), "saved, unsaved, new history, after", "{schema}");
         let keys = format!("SELECT value_text FROM {schema}.current ORDER BY key");
         assert_eq!(site.postgres.query(&keys), "saved\nafter");
     }

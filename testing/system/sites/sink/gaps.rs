@@ -168,10 +168,10 @@ fn a_new_history_is_a_gap_and_its_rows_name_it() {
     site.fleet.kill(0);
     std::fs::remove_dir_all(site.fleet.dir().join("data-0/server")).unwrap();
     site.fleet.start(0, 1, &[]);
-    wait_until("it needs a rebuild", || {
-        stdout(&site.fleet.run(&["status"])).contains("quorate rebuild")
+    wait_until("it needs a recovery", || {
+        stdout(&site.fleet.run(&["status"])).contains("quorate recover")
     });
-    wait_until("it is rebuilt", || site.fleet.run(&["rebuild", "--yes"]).status.success());
+    site.fleet.run_ok(&["recover", "--yes"]);
     site.fleet.wait_whole(1);
     site.fleet.run_ok(&["write", "sensors/b", "new"]);
 

@@ -133,7 +133,7 @@ fn a_cursor_with_unread_changes_is_removed_only_by_force() {
 }
 
 #[test]
-fn a_restore_takes_only_the_cursors_of_its_range() {
+fn a_recovery_from_a_backup_brings_back_the_cursors() {
     let mut fleet = Fleet::founded(1);
     for name in ["sensors", "other"] {
         fleet.run_ok(&["watch", "--prefix", &format!("{name}/"), "--cursor", name, "--limit", "0"]);
@@ -141,10 +141,13 @@ fn a_restore_takes_only_the_cursors_of_its_range() {
     fleet.run_ok(&["write", "sensors/limit", "90"]);
     fleet.run_ok(&["backup", "backup"]);
     replace_cluster(&mut fleet);
-    let restored = stderr(&fleet.run(&["restore", "backup", "--prefix", "sensors/"]));
-    assert!(restored.contains("restored 1 cursor"), "{restored}");
+    let planned = fleet.run_ok(&["recover", "--yes", "--from", "backup"]);
+    assert!(planned.contains("have not read: other, sensors"), "{planned}");
     let cursors = fleet.run_ok(&["cursor", "list", "--json"]);
-    assert!(cursors.lines().count() == 1 && cursors.contains("sensors"), "{cursors}");
+    assert!(
+        cursors.lines().count() == 2 && !cursors.contains(r#""lost_through":null"#),
+        "{cursors}"
+    );
 }
 
 #[test]
