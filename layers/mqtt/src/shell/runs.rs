@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
-use super::limits::{Grace, follow_settings, limits_of};
+use super::limits::{follow_settings, limits_of};
 use crate::core::{Broker, Input, Mirror, Request, records};
 
 /// The TTL of a gateway's lease. After a gateway crashes, its devices count as online for this long. If that gateway
@@ -225,13 +225,12 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
         let Ok(mirror) = loading.await else { return Ok("the sessions could not be loaded") };
         let after = WatchPosition { revision: mirror.revision(), changes: 0 };
         let prefix = mirror.prefix().to_owned();
-        let grace = Grace::of(&mirror, gateway.clock().time);
-        let limits = gateway.node.with_standing(|it| limits_of(&it.settings, grace));
+        let limits = gateway.node.with_standing(|it| limits_of(&it.settings));
         gateway.start(|counts| Broker::new(node, lease_id, mirror, limits, counts));
         gateway.readiness().set_running(LEASE_TTL);
         tokio::select! {
             ended = feed(gateway, &prefix, after) => ended,
-            never = follow_settings(gateway, grace) => match never {},
+            never = follow_settings(gateway) => match never {},
         }
     };
     tokio::select! {
