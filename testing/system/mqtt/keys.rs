@@ -85,10 +85,7 @@ async fn a_recovery_from_a_backup_keeps_the_prefix_and_the_queued_messages_of_a_
     valve.disconnect().await;
     let mut sender = Client::connect(&old.addresses[0], Version::V5, clean("sender")).await;
     sender.publish("valve", "close", false).await;
-    wait_until("the message is queued", || {
-        let listed = old.fleet.run_ok(&["device", "list", "--json"]);
-        serde_json::from_str::<serde_json::Value>(&listed).unwrap()["log"]["messages"] == 1
-    });
+    wait_until("the message is queued", || old.fleet.status()["mqtt"]["log_messages"] == 1);
     old.fleet.run_ok(&["backup", "backup"]);
 
     let new = Brokers::start(1);

@@ -260,7 +260,7 @@ impl World {
             }
             Out::Discard => self.host(host).discard_checkpoints(),
             Out::Count(event) => self.figures.count(event),
-            Out::Broken(why) | Out::Exit(why) if why.contains("it was removed") => {
+            Out::Broken(why) | Out::Exit(why) if why.contains("was removed from the registry") => {
                 self.was_removed(host, &why);
             }
             Out::Broken(why) if why.contains("install the newer release") => {
