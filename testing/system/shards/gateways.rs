@@ -94,7 +94,8 @@ fn etcd_serves_its_own_shard_and_mqtt_only_the_first() {
     });
     cluster.move_prefix("mqtt/", 1);
     let mut answers = [0; 8];
-    publish(&mqtt[0]).read_exact(&mut answers).unwrap();
+    // The gateway polls for its prefix, and refuses devices until it has seen the move.
+    wait_until("a device is accepted", || publish(&mqtt[0]).read_exact(&mut answers).is_ok());
     assert_eq!(answers, *b"\x20\x02\0\0\x40\x02\0\x01");
     assert_eq!(ok(&cluster, "read mqtt/t"), "v\n");
     fails(&cluster, &["shard", "move", "2", "--prefix", "mqtt/"], 3, "quorate.mqtt");
