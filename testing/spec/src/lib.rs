@@ -2,9 +2,11 @@
 //!
 //! The specification has two parts. Each is a state, the actions that change it, and the invariants that must hold:
 //!
-//! * [`cluster`]: views, takeovers, membership changes, lost disks, incarnations and rebuilds. This part treats the
+//! * [`cluster`]: views, takeovers, membership changes and lost disks. This part treats the
 //!   registry as one reliable process.
 //! * [`registry`]: the Paxos protocol that makes several servers act as that process.
+//!
+//! A recovery is no action. It founds another cluster, so it is only a second initial state of each part.
 //!
 //! The same definitions are used twice. `tests/exhaustive` explores every reachable state of a small cluster with the
 //! model checker `stateright`. The simulator translates the steps of the production code into actions, and fails if the

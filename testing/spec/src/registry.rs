@@ -94,6 +94,16 @@ impl State {
 }
 
 impl Servers {
+    /// A registry that a recovery has founded. All servers have the same decided state.
+    pub fn recovered(servers: usize, step: Step) -> Self {
+        let members = (0..servers).collect();
+        Self {
+            disks: vec![Record { promised: step.0, accepted: step }; servers],
+            states: BTreeMap::from([(step, State { parent: EMPTY, members, holders: members })]),
+            ..Self::default()
+        }
+    }
+
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }

@@ -36,11 +36,6 @@ pub enum Action {
         epoch: Epoch,
     },
 
-    // A coordinator.
-    /// The coordinator of a first view moves its own data into the view's incarnation.
-    Begin {
-        epoch: Epoch,
-    },
     /// The coordinator has enough promises, and creates its barrier after `base`.
     Open {
         epoch: Epoch,
@@ -70,11 +65,10 @@ pub enum Action {
         node: usize,
         last: Entry,
     },
-    /// The node receives a snapshot. An empty snapshot also lets an empty node join a new incarnation.
+    /// The node receives a snapshot.
     Copy {
         node: usize,
         snapshot: Entry,
-        incarnation: u64,
     },
     /// The node records that it has lost data.
     MarkSelf {
@@ -90,7 +84,7 @@ pub enum Action {
         entry: Entry,
     },
 
-    // Faults, and the operator.
+    // Faults.
     /// A starting node finds other contents on its disk. Either the log has noticed the damage and marked the node, or
     /// the log ends below the node's floor. The protocol does not tolerate a loss that neither check can detect.
     LoseData {
@@ -100,14 +94,5 @@ pub enum Action {
     /// A node's disk is replaced by an empty one.
     Wipe {
         node: usize,
-    },
-    /// `quorate abandon-data`.
-    Abandon,
-    /// The registry is lost, and `quorate rebuild` recreates it from the nodes.
-    Rebuild {
-        incarnation: u64,
-        needed: Entry,
-        /// The nodes whose checkpoint is damaged. Their logs are ignored, and each counts as a loss of data.
-        stateless: Set,
     },
 }

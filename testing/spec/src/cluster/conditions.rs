@@ -13,8 +13,7 @@ impl Cluster {
             | Action::Mark { .. }
             | Action::SkipEpoch
             | Action::Withdraw
-            | Action::MarkSelf { .. }
-            | Action::Abandon => Ok(()),
+            | Action::MarkSelf { .. } => Ok(()),
             Action::Register { node } => require(
                 matches!(process(node), Process::Starting | Process::Registering { .. }),
                 "only a starting node registers",
@@ -33,7 +32,6 @@ impl Cluster {
                 self.may_propose(coordinator, members, size)
             }
             Action::Activate { epoch } => self.may_activate(epoch),
-            Action::Begin { epoch } => self.may_begin(epoch),
             Action::Open { epoch, base } => {
                 require(self.views[epoch].tail.is_none(), "an epoch has only one barrier")?;
                 self.may_start_from(epoch, base)
@@ -50,23 +48,13 @@ impl Cluster {
                 require(!(is_lower && self.has(Rule::RefuseLowerEpochs)), "promises only rise")
             }
             Action::Append { node, last } => self.may_append(node, last),
-            Action::Copy { node, snapshot, incarnation } => {
+            Action::Copy { node, snapshot } => {
                 require(process(node) != Process::Gone, "the node is gone")?;
                 require(self.exists(snapshot), "the snapshot does not exist")?;
-                require(self.is_committed(snapshot), "a snapshot has only committed entries")?;
-                // A node that crashes after saving a snapshot may restart before it has adopted the new incarnation.
-                let is_starting = process(node) == Process::Starting;
-                let newest = if is_starting { self.registry.incarnation } else { incarnation };
-                let belongs = (incarnation..=newest).any(|it| self.belongs_to(snapshot, it));
-                require(belongs, "it is of another incarnation")?;
-                let issued = self.nodes[node].disk.incarnation..=self.registry.incarnation;
-                require(issued.contains(&incarnation), "the incarnation is older, or not issued")
+                require(self.is_committed(snapshot), "a snapshot has only committed entries")
             }
             Action::Unmark { node, epoch } => self.may_unmark(node, epoch),
             Action::LoseData { node, found } => self.may_lose_data(node, found),
-            Action::Rebuild { incarnation, needed, stateless } => {
-                self.may_rebuild(incarnation, needed, stateless)
-            }
         }
     }
 
@@ -93,21 +81,6 @@ impl Cluster {
         require(is_held || !self.has(Rule::BarrierBeforeActivation), "too few hold the barrier")
     }
 
-    fn may_begin(&self, epoch: Epoch) -> Result<(), Reason> {
-        let view = &self.views[epoch];
-        let node = &self.nodes[view.coordinator.ok_or("the epoch has no coordinator")?];
-        require(view.before == Set::EMPTY && view.tail.is_none(), "it is not a new first view")?;
-        require(node.process == Process::Running, "the node has not registered")?;
-        require(node.disk.promised <= epoch, "the node has promised a later epoch")?;
-        require(node.disk.incarnation < view.incarnation, "the incarnation is not new")?;
-        self.reaches_needed(epoch, node.disk.log)
-    }
-
-    fn reaches_needed(&self, epoch: Epoch, log: Entry) -> Result<(), Reason> {
-        let is_short = log < self.views[epoch].base;
-        require(!(is_short && self.has(Rule::RebuildFromBestLog)), "a better log exists")
-    }
-
     /// The takeover: a coordinator starts from a log that is as new as those of a takeover quorum, and as its own.
     fn may_start_from(&self, epoch: Epoch, base: Entry) -> Result<(), Reason> {
         let view = &self.views[epoch];
@@ -115,8 +88,7 @@ impl Cluster {
         let coordinator = view.coordinator.ok_or("the epoch has no coordinator")?;
         let own = promised_with(coordinator).ok_or("the coordinator has not promised")?;
         if view.before == Set::EMPTY {
-            require(base == own, "a first view starts from its coordinator's log")?;
-            return self.reaches_needed(epoch, base);
+            return require(base == own, "a first view starts from its coordinator's log");
         }
         require(self.exists(base) && base.epoch < epoch, "the log is not of an earlier epoch")?;
         require(base >= own, "the coordinator's own log is newer")?;
@@ -132,7 +104,6 @@ impl Cluster {
         let disk = &self.nodes[node].disk;
         let view = &self.views[disk.promised];
         require(self.is_answering(node), "the node is marked or has not registered")?;
-        require(disk.incarnation == view.incarnation, "the node has another incarnation")?;
         require(self.exists(last), "the entry does not exist")?;
         require(!self.contains(disk.log, last), "the node already holds the entry")?;
         let keeps_snapshot = self.contains(last, self.nodes[node].ahead);
@@ -159,29 +130,11 @@ impl Cluster {
     fn may_lose_data(&self, node: usize, found: Disk) -> Result<(), Reason> {
         require(self.nodes[node].process == Process::Starting, "the node is running")?;
         require(self.exists(found.log), "the log never existed")?;
-        require(self.belongs_to(found.log, found.incarnation), "it is of another incarnation")?;
         let is_detectable = found.is_marked || self.is_below_floor(node, found);
         require(is_detectable, "the loss cannot be detected")
     }
 
     pub(super) fn is_below_floor(&self, node: usize, disk: Disk) -> bool {
-        let is_current = disk.incarnation == self.registry.incarnation;
-        let position = if is_current { disk.log } else { Entry::ZERO };
-        position < self.nodes[node].floor
-    }
-
-    fn may_rebuild(&self, incarnation: u64, needed: Entry, stateless: Set) -> Result<(), Reason> {
-        let runs = self.nodes.iter().any(|node| node.process == Process::Running);
-        require(!(runs && self.has(Rule::RebuildAfterRestart)), "a node has not restarted")?;
-        require((incarnation, needed) == self.best_log(stateless), "it is not the best log")
-    }
-
-    /// The newest incarnation on any disk, and the best log that an unmarked node with a state has of it.
-    pub fn best_log(&self, stateless: Set) -> (u64, Entry) {
-        let logs = self.nodes.iter().map(|node| node.disk).enumerate().map(|(node, disk)| {
-            let is_ignored = disk.is_marked || stateless.contains(node);
-            (disk.incarnation, if is_ignored { Entry::ZERO } else { disk.log })
-        });
-        logs.max().unwrap_or_default()
+        disk.log < self.nodes[node].floor
     }
 }

@@ -19,14 +19,6 @@ impl Cluster {
             Action::SkipEpoch => self.views.push(View::default()),
             Action::Withdraw => self.withdraw(),
             Action::Activate { epoch } => self.activate(epoch),
-            Action::Begin { epoch } => {
-                let view = &self.views[epoch];
-                let node = view.coordinator.expect("it is allowed");
-                self.responses.remove(&(epoch, node));
-                let disk = &mut self.nodes[node].disk;
-                disk.incarnation = view.incarnation;
-                disk.is_marked = false;
-            }
             Action::Open { epoch, base } => {
                 let view = &mut self.views[epoch];
                 view.base = base;
@@ -38,11 +30,8 @@ impl Cluster {
             Action::Resume { node } => self.resume(node),
             Action::Promise { node, epoch } => self.nodes[node].disk.promised = epoch,
             Action::Append { node, last } => self.append(node, last),
-            Action::Copy { node, snapshot, incarnation } => {
-                let disk = self.nodes[node].disk;
-                if incarnation > disk.incarnation {
-                    self.nodes[node].disk = Disk { incarnation, log: snapshot, ..disk };
-                } else if !self.contains(disk.log, snapshot) {
+            Action::Copy { node, snapshot } => {
+                if !self.contains(self.nodes[node].disk.log, snapshot) {
                     self.nodes[node].disk.log = snapshot;
                 }
                 self.nodes[node].ahead = snapshot;
@@ -67,15 +56,6 @@ impl Cluster {
                 self.nodes[node].disk = Disk::default();
                 self.nodes[node].ahead = Entry::ZERO;
                 self.losses += 1;
-            }
-            Action::Abandon => {
-                let incarnation = self.registry.incarnation + 1;
-                let history_start = self.views.len();
-                self.start_over(Registry { incarnation, history_start, ..Registry::default() });
-            }
-            Action::Rebuild { incarnation, needed, stateless } => {
-                self.losses += stateless.size() as u32;
-                self.rebuild(incarnation, needed);
             }
         }
         for node in 0..self.nodes.len() {
@@ -136,12 +116,10 @@ impl Cluster {
         }
         self.registry.proposed = Some(self.views.len());
         self.views.push(View {
-            incarnation: self.registry.incarnation,
             coordinator,
             members,
             before,
             copies: size.div_ceil(2),
-            base: self.registry.needed,
             ..View::default()
         });
     }
@@ -149,45 +127,15 @@ impl Cluster {
     fn withdraw(&mut self) {
         self.registry.proposed = None;
         self.registry.clears = Set::EMPTY;
-        let begins_incarnation = if self.registry.needed > Entry::ZERO {
-            !self.has(Rule::RebuildKeepsIncarnation)
-        } else {
-            self.registry.has_recovered && self.has(Rule::NewIncarnationAfterFirstView)
-        };
-        if self.registry.active.is_none() && begins_incarnation {
-            self.registry.incarnation += 1;
-        }
     }
 
     fn activate(&mut self, epoch: Epoch) {
-        let is_first = self.registry.active.is_none();
         let Registry { marked, clears, .. } = self.registry;
-        self.registry.marked = if is_first { Set::EMPTY } else { marked.minus(clears) };
+        self.registry.marked = marked.minus(clears);
         self.registry.clears = Set::EMPTY;
-        self.registry.needed = Entry::ZERO;
         self.registry.proposed = self.registry.proposed.filter(|proposed| *proposed != epoch);
         self.registry.active = Some(epoch);
         self.views[epoch].was_activated = true;
-    }
-
-    fn start_over(&mut self, registry: Registry) {
-        self.registry = Registry { has_recovered: true, ..registry };
-        self.nodes.iter_mut().for_each(|node| node.floor = Entry::ZERO);
-    }
-
-    fn rebuild(&mut self, incarnation: u64, needed: Entry) {
-        let marked = (0..self.nodes.len()).filter(|it| self.nodes[*it].disk.is_marked).collect();
-        let history_start = self.registry.history_start;
-        let registry =
-            Registry { incarnation, needed, marked, history_start, ..Default::default() };
-        self.start_over(registry);
-        // The new registry issues epochs far above all old ones.
-        self.views.push(View::default());
-        for node in &mut self.nodes {
-            if matches!(node.process, Process::Registering { .. }) {
-                node.process = Process::Starting;
-            }
-        }
     }
 
     /// Replaces a node's log, and notes whether that drops an entry that the node might have applied.
@@ -195,11 +143,8 @@ impl Cluster {
         let Node { disk, ahead, .. } = self.nodes[node];
         let commits = self.views[..=disk.promised].iter().filter_map(|view| view.committed);
         let mut applied = commits.map(|committed| self.common(committed, disk.log)).chain([ahead]);
-        // The operator has given up the guarantees of an abandoned history.
-        let is_current = disk.promised >= self.registry.history_start;
-        self.has_overwritten |= is_current
-            && !self.contains(log, disk.log)
-            && applied.any(|it| !self.contains(log, it));
+        self.has_overwritten |=
+            !self.contains(log, disk.log) && applied.any(|it| !self.contains(log, it));
         self.nodes[node].disk.log = log;
     }
 
@@ -208,19 +153,17 @@ impl Cluster {
         let disk = self.nodes[node].disk;
         let epoch = disk.promised;
         let view = &self.views[epoch];
-        let Some(position) = self.position(node, view.incarnation) else { return };
+        if !self.is_answering(node) {
+            return;
+        }
         let Some(tail) = view.tail else {
-            // A coordinator refuses its appointment unless it has the view's incarnation.
-            let refuses = view.coordinator == Some(node) && disk.incarnation != view.incarnation;
-            if !refuses {
-                self.responses.entry((epoch, node)).or_insert(position);
-            }
+            self.responses.entry((epoch, node)).or_insert(disk.log);
             return;
         };
         // A node cannot compare the entries that its snapshot has replaced, so it acknowledges them unseen.
         let unseen = self.nodes[node].ahead.index.saturating_sub(1).min(tail.index);
-        let held = if position.epoch == epoch { position.index } else { 0 };
-        let index = if disk.incarnation == view.incarnation { held.max(unseen) } else { 0 };
+        let held = if disk.log.epoch == epoch { disk.log.index } else { 0 };
+        let index = held.max(unseen);
         if index > view.base.index {
             let acknowledged = self.responses.entry((epoch, node)).or_default();
             *acknowledged = Entry { epoch, index }.max(*acknowledged);

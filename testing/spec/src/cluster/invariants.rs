@@ -1,6 +1,6 @@
 //! The properties of every reachable state. The numbers are those of `ARCHITECTURE.md`.
 
-use super::state::{Cluster, Entry, Node, Process, Rule, View};
+use super::state::{Cluster, Entry, Node, Process, View};
 use crate::{Reason, require};
 
 impl Cluster {
@@ -14,14 +14,9 @@ impl Cluster {
         require(self.can_take_over(), "one loss of data leaves no takeover quorum")
     }
 
-    /// The views since the operator last abandoned the data.
-    fn history(&self) -> &[View] {
-        &self.views[self.registry.history_start..]
-    }
-
-    /// Each view with the later views of the same history.
+    /// Each view with the later views .
     fn pairs(&self) -> impl Iterator<Item = (&View, &View)> {
-        let views = self.history();
+        let views = &self.views;
         (0..views.len()).flat_map(move |at| views[at + 1..].iter().map(move |it| (&views[at], it)))
     }
 
@@ -37,7 +32,7 @@ impl Cluster {
     /// Once a view is activated, no earlier view can confirm a read or commit a write.
     fn fences_old_views(&self) -> bool {
         let Some(active) = self.registry.active else { return true };
-        (self.registry.history_start..active).all(|epoch| {
+        (0..active).all(|epoch| {
             let view = &self.views[epoch];
             let follows = |node| self.is_answering(node) && self.nodes[node].disk.promised <= epoch;
             !view.was_activated || view.members.count(follows) < view.members.majority()
@@ -46,7 +41,7 @@ impl Cluster {
 
     /// The newest committed entry is on half of the machines, rounded up, except for those that have lost data since.
     fn has_copies(&self) -> bool {
-        let newest = self.history().iter().rev().find_map(|it| Some((it.committed?, it.copies)));
+        let newest = self.views.iter().rev().find_map(|it| Some((it.committed?, it.copies)));
         newest.is_none_or(|(entry, copies)| {
             let holders = self.nodes.iter().filter(|node| self.contains(node.disk.log, entry));
             holders.count() + self.losses as usize >= copies
@@ -58,9 +53,7 @@ impl Cluster {
         let Some(view) = self.registry.active.map(|epoch| &self.views[epoch]) else { return true };
         let is_able = |node: usize| {
             let Node { process, disk, .. } = &self.nodes[node];
-            let promises =
-                disk.incarnation == view.incarnation || self.has(Rule::OutdatedNodesPromise);
-            *process == Process::Running && !disk.is_marked && promises
+            *process == Process::Running && !disk.is_marked
         };
         let able = view.members.count(is_able);
         view.copies < 2 || self.losses > 1 || able >= view.members.takeover_quorum()

@@ -45,25 +45,17 @@ pub struct Cluster {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Registry {
-    pub incarnation: u64,
     pub active: Option<Epoch>,
     pub proposed: Option<Epoch>,
     /// The nodes that are known to have lost data.
     pub marked: Set,
     /// The marks that the activation of the proposed view will clear.
     pub clears: Set,
-    /// After a rebuild, the log that the first coordinator must have reached.
-    pub needed: Entry,
-    /// Whether the data was abandoned, or the registry rebuilt.
-    pub has_recovered: bool,
-    /// The first epoch since the operator last abandoned the data. Earlier commits may be lost.
-    pub history_start: Epoch,
 }
 
 /// A view, and the progress of its coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct View {
-    pub incarnation: u64,
     /// The node that may still create the barrier. `None` if the epoch was skipped.
     pub coordinator: Option<usize>,
     pub members: Set,
@@ -71,7 +63,7 @@ pub struct View {
     pub before: Set,
     /// The number of machines that must store each write: half of the cluster.
     pub copies: usize,
-    /// The entry that precedes the barrier. Until there is a barrier, the log that a first coordinator must have reached.
+    /// The entry that precedes the barrier.
     pub base: Entry,
     /// The last entry that the coordinator has created. `None` until it has created the barrier.
     pub tail: Option<Entry>,
@@ -108,7 +100,6 @@ pub enum Process {
 /// The durable state of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Disk {
-    pub incarnation: u64,
     pub promised: Epoch,
     pub log: Entry,
     pub is_marked: bool,
@@ -147,16 +138,6 @@ pub enum Rule {
     UnmarkOnlyWithoutNewerEpoch,
     /// † A node that clears its mark promises that view's epoch.
     UnmarkWithPromise,
-    /// † If the first view of a recovery fails, the next one gets a new incarnation.
-    NewIncarnationAfterFirstView,
-    /// † A node with data of an older incarnation promises, as if its log were empty.
-    OutdatedNodesPromise,
-    /// † A rebuild waits until every node has restarted.
-    RebuildAfterRestart,
-    /// † After a rebuild, the first coordinator holds as much as the best log.
-    RebuildFromBestLog,
-    /// † A rebuilt registry keeps its incarnation if a first view fails.
-    RebuildKeepsIncarnation,
 }
 
 impl Cluster {
@@ -171,6 +152,27 @@ impl Cluster {
             has_overwritten: false,
             has_shared_epoch: false,
             without,
+        }
+    }
+
+    /// A cluster that a recovery has founded. Its nodes have a committed state that ends at `index`, and have not started.
+    pub fn recovered(nodes: usize, index: u64) -> Self {
+        let first = Entry { epoch: 1, index };
+        let view = View {
+            members: (0..nodes).collect(),
+            copies: nodes.div_ceil(2),
+            tail: Some(first),
+            committed: Some(first),
+            was_activated: true,
+            ..View::default()
+        };
+        let node =
+            Node { disk: Disk { log: first, ..Disk::default() }, floor: first, ..Node::default() };
+        Self {
+            registry: Registry { active: Some(1), ..Registry::default() },
+            views: vec![View::default(), view],
+            nodes: vec![node; nodes],
+            ..Self::new(None)
         }
     }
 
@@ -218,29 +220,10 @@ impl Cluster {
         entry == Entry::ZERO || commits.any(|committed| self.contains(committed, entry))
     }
 
-    /// Whether this entry is in the log of a coordinator of this incarnation.
-    pub(super) fn belongs_to(&self, entry: Entry, incarnation: u64) -> bool {
-        let views = self.views.iter().filter(|view| view.incarnation == incarnation);
-        let mut tails = views.filter_map(|view| view.tail);
-        entry == Entry::ZERO || tails.any(|tail| self.contains(tail, entry))
-    }
-
     /// Whether a node responds to the coordinator that it has promised to follow.
     pub(super) fn is_answering(&self, node: usize) -> bool {
         let Node { process, disk, .. } = &self.nodes[node];
         let is_marked = disk.is_marked && self.has(Rule::MarkedNodesRefuse);
         *process == Process::Running && !is_marked
-    }
-
-    /// The log that a node reports to a coordinator of this incarnation, or `None` if the node refuses to promise.
-    pub(super) fn position(&self, node: usize, incarnation: u64) -> Option<Entry> {
-        let disk = &self.nodes[node].disk;
-        if !self.is_answering(node) || disk.incarnation > incarnation {
-            None
-        } else if disk.incarnation < incarnation {
-            self.has(Rule::OutdatedNodesPromise).then_some(Entry::ZERO)
-        } else {
-            Some(disk.log)
-        }
     }
 }

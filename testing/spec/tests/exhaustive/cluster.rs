@@ -5,12 +5,11 @@
 //! * States that differ only in the numbering of the nodes count as one.
 //! * A node that has lost data registers in the same move. Until then it answers nobody, so it could as well have lost
 //!   its data later.
-//! * Marks without a loss and restarts without a loss are left out. They only make a node refuse more, except that a
-//!   rebuild ignores the log of a marked node. A rebuild after such a mark is left to the simulator.
+//! * Marks without a loss and restarts without a loss are left out. They only make a node refuse more.
 
 use std::hash::{Hash, Hasher};
 
-use quorate_spec::cluster::{Action, Cluster, Disk, Entry, Process, Registry, Rule, View};
+use quorate_spec::cluster::{Action, Cluster, Disk, Entry, Registry, Rule, View};
 use quorate_spec::{Reason, Set};
 
 use crate::search::{Bounded, is_long, violation};
@@ -25,16 +24,9 @@ struct Bounds {
     losses: u32,
     /// The cluster size for the rule on copies. With 1, views can shrink to one node, as with `one_copy`.
     size: usize,
-    recovery: Recovery,
+    /// Whether a recovery has founded the cluster. Its first view counts as a proposal.
+    is_recovered: bool,
     without: Option<Rule>,
-}
-
-/// The command that the operator may give once, at any time after a view is active.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Recovery {
-    None,
-    Abandon,
-    Rebuild,
 }
 
 const VIEWS: Bounds = Bounds {
@@ -43,27 +35,24 @@ const VIEWS: Bounds = Bounds {
     writes: 1,
     losses: 0,
     size: 3,
-    recovery: Recovery::None,
+    is_recovered: false,
     without: None,
 };
 const LOSS: Bounds = Bounds { writes: 0, losses: 1, ..VIEWS };
-const ABANDON: Bounds = Bounds { writes: 0, recovery: Recovery::Abandon, ..VIEWS };
-const OUTDATED: Bounds = Bounds { views: 2, losses: 1, ..ABANDON };
-const REBUILD: Bounds = Bounds { recovery: Recovery::Rebuild, ..VIEWS };
+const RECOVERED: Bounds = Bounds { is_recovered: true, ..LOSS };
 /// With three nodes, a view that leaves out a node needs only its coordinator for a takeover.
 const LEARNER: Bounds = Bounds { nodes: 4, views: 2, ..VIEWS };
 
 #[test]
 fn the_invariants_hold() {
     let one_copy = Bounds { size: 1, ..VIEWS };
-    let short = [VIEWS, one_copy, LEARNER, LOSS, ABANDON, OUTDATED, REBUILD];
+    let short = [VIEWS, one_copy, LEARNER, LOSS, RECOVERED];
     let long = [
         Bounds { views: 4, writes: 0, ..VIEWS },
         Bounds { writes: 2, ..VIEWS },
         Bounds { writes: 1, ..LOSS },
         Bounds { losses: 2, ..LOSS },
-        Bounds { losses: 1, ..ABANDON },
-        Bounds { losses: 1, ..REBUILD },
+        Bounds { writes: 1, ..RECOVERED },
     ];
     for bounds in if is_long() { &long[..] } else { &short } {
         assert_eq!(violation(*bounds), None, "{bounds:?}");
@@ -89,11 +78,6 @@ fn each_rule_is_needed() {
         (Rule::UnmarkOnlyOutsideView, LOSS),
         (Rule::UnmarkOnlyWithoutNewerEpoch, LOSS),
         (Rule::UnmarkWithPromise, LOSS),
-        (Rule::NewIncarnationAfterFirstView, ABANDON),
-        (Rule::OutdatedNodesPromise, OUTDATED),
-        (Rule::RebuildAfterRestart, REBUILD),
-        (Rule::RebuildFromBestLog, REBUILD),
-        (Rule::RebuildKeepsIncarnation, REBUILD),
     ];
     for (rule, bounds) in table {
         let found = violation(Bounds { without: Some(rule), ..bounds });
@@ -107,8 +91,12 @@ impl Bounded for Bounds {
 
     fn start(&self) -> Cluster {
         let mut cluster = Cluster::new(self.without);
+        (0..self.nodes).for_each(|_| cluster.step(Action::Join).expect("a node may always join"));
+        if self.is_recovered {
+            cluster = Cluster::recovered(self.nodes, 1);
+        }
         for node in 0..self.nodes {
-            for action in [Action::Join, Action::Register { node }, Action::Resume { node }] {
+            for action in [Action::Register { node }, Action::Resume { node }] {
                 cluster.step(action).expect("a new node may start");
             }
         }
@@ -146,8 +134,8 @@ impl Bounded for Bounds {
         let Cluster { registry, views, losses, has_overwritten, has_shared_epoch, .. } = cluster;
         Registry { marked: Set::EMPTY, clears: Set::EMPTY, ..*registry }.hash(hasher);
         (losses, has_overwritten, has_shared_epoch).hash(hasher);
-        for View { incarnation, copies, base, tail, committed, was_activated, .. } in views {
-            (incarnation, copies, base, tail, committed, was_activated).hash(hasher);
+        for View { copies, base, tail, committed, was_activated, .. } in views {
+            (copies, base, tail, committed, was_activated).hash(hasher);
         }
     }
 
@@ -169,7 +157,6 @@ impl Bounded for Bounds {
         cluster.views.iter().filter(|view| view.committed.is_some()).count() == self.views
             && writes(cluster) == self.writes
             && cluster.losses == self.losses
-            && cluster.registry.has_recovered == (self.recovery != Recovery::None)
     }
 }
 
@@ -181,35 +168,13 @@ impl Bounds {
         }
         for coordinator in 0..self.nodes {
             for members in Set::subsets(self.nodes) {
-                // After `abandon-data`, only the nodes that take part count towards the cluster's size.
-                let is_abandoned = cluster.registry.history_start > 0;
-                let size = if is_abandoned { members.size() } else { self.size };
-                offer(&[Action::Propose { coordinator, members, size }]);
+                offer(&[Action::Propose { coordinator, members, size: self.size }]);
             }
         }
         // A proposal that follows an active view is simply replaced by the next one.
         let is_first = cluster.registry.proposed.is_some() && cluster.registry.active.is_none();
-        if is_first && (cluster.registry.has_recovered || self.recovery == Recovery::None) {
+        if is_first {
             offer(&[Action::Withdraw]);
-        }
-        match self.recovery {
-            _ if cluster.registry.active.is_none() || cluster.registry.has_recovered => {}
-            Recovery::None => {}
-            Recovery::Abandon => offer(&[Action::Abandon]),
-            Recovery::Rebuild => {
-                let losses_left = (self.losses - cluster.losses) as usize;
-                for stateless in Set::subsets(self.nodes).filter(|it| it.size() <= losses_left) {
-                    let (incarnation, needed) = cluster.best_log(stateless);
-                    let rebuild = Action::Rebuild { incarnation, needed, stateless };
-                    offer(&[rebuild]);
-                    let nodes =
-                        (0..self.nodes).filter(|it| cluster.nodes[*it].process != Process::Gone);
-                    let restart = nodes.clone().map(|node| Action::Restart { node });
-                    let resume =
-                        nodes.flat_map(|node| [Action::Register { node }, Action::Resume { node }]);
-                    offer(&restart.chain([rebuild]).chain(resume).collect::<Vec<_>>());
-                }
-            }
         }
     }
 
@@ -220,7 +185,6 @@ impl Bounds {
         offer: &mut impl FnMut(&[Action]),
     ) {
         for (epoch, view) in cluster.views.iter().enumerate() {
-            offer(&[Action::Begin { epoch }]);
             entries.iter().for_each(|&base| offer(&[Action::Open { epoch, base }]));
             offer(&[Action::Activate { epoch }]);
             if let Some(tail) = view.tail.filter(|_| writes(cluster) < self.writes) {
@@ -242,10 +206,8 @@ fn node_moves(
     }
     for &entry in entries {
         offer(&[Action::Append { node, last: entry }]);
-        for incarnation in disk.incarnation..=cluster.registry.incarnation {
-            if incarnation > disk.incarnation || !cluster.contains(disk.log, entry) {
-                offer(&[Action::Copy { node, snapshot: entry, incarnation }]);
-            }
+        if !cluster.contains(disk.log, entry) {
+            offer(&[Action::Copy { node, snapshot: entry }]);
         }
     }
     if disk.is_marked {
@@ -267,19 +229,16 @@ fn loss_moves(
     let disk = cluster.nodes[node].disk;
     let is_acknowledged = |it: &Entry| cluster.contains(disk.log, *it) && cluster.is_committed(*it);
     let floor = entries.iter().copied().filter(is_acknowledged).max().unwrap_or_default();
-    let has_floor =
-        cluster.registry.active.is_some() && disk.incarnation == cluster.registry.incarnation;
+    let has_floor = cluster.registry.active.is_some();
     for &log in entries.iter().filter(|log| log.epoch <= disk.promised) {
-        for incarnation in 0..=disk.incarnation {
-            let found = Disk { incarnation, promised: log.epoch, log, is_marked: true };
-            offer(&[restart, Action::LoseData { node, found }, register, resume]);
-            if has_floor {
-                let report = Action::ReportFloor { node, floor };
-                let lose = Action::LoseData { node, found: Disk { is_marked: false, ..found } };
-                offer(&[report, restart, lose, register, resume]);
-                // The process crashes before it has persisted its mark, and registers again later.
-                offer(&[report, restart, lose, register, restart]);
-            }
+        let found = Disk { promised: log.epoch, log, is_marked: true };
+        offer(&[restart, Action::LoseData { node, found }, register, resume]);
+        if has_floor {
+            let report = Action::ReportFloor { node, floor };
+            let lose = Action::LoseData { node, found: Disk { is_marked: false, ..found } };
+            offer(&[report, restart, lose, register, resume]);
+            // The process crashes before it has persisted its mark, and registers again later.
+            offer(&[report, restart, lose, register, restart]);
         }
     }
 }
