@@ -33,7 +33,7 @@ use clap::CommandFactory;
 
 use admin::{certs, doctor, machine, recover, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, UpgradeCommand, invocation};
-use data::{backup, running};
+use data::running;
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::process::block_on;
@@ -104,7 +104,9 @@ fn run(command: Command) -> Result<Code, Failure> {
             client(&connect, data::data(&connect, *args))
         }
         Command::Spool(args) => client(&args.connect.clone(), quorate_spool::spool(args)),
-        Command::Verify { file, output } => backup::verify(&file, output.format()),
+        Command::Verify { source, connect, output } => {
+            client(&connect, data::offline::verify(&source, &connect, output.format()))
+        }
         Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
         Command::Run(args) => client(&args.connect.clone(), shell::run(args)),
         Command::Status(args) => client(&args.connect.clone(), status::status(args)),

@@ -15,7 +15,9 @@ use quorate_cli_common::data::backup_file::open;
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{print_message, progress};
+use quorate_node::checkpoint::check_version;
 use quorate_node::shell::offline::{self, DataFiles, LocalFiles, SavedState};
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::lineage::SavedPosition;
 use quorate_protocol::rpc::recovery::{FileList, MachineSurvey, StateSummary};
 use quorate_protocol::units::size;
@@ -23,6 +25,7 @@ use quorate_store::Store;
 use quorate_transport::dial::keeper::{KeeperClient, keeper_at};
 use quorate_transport::dial::stub::{RpcError, unwrap_error, within};
 use quorate_transport::{CallError, ConnectError, Credentials};
+use serde::Serialize;
 use tokio::runtime::Handle;
 
 /// The timeout of a call to a keeper. A survey waits for machines that are silent.
@@ -43,6 +46,30 @@ pub(crate) const RETIRED: &str = "/retired/";
 pub(crate) enum Place {
     Remote { address: String, data: String, is_observer: bool },
     Directory(PathBuf),
+}
+
+/// A source in the output of `--json`.
+#[derive(Serialize)]
+pub(crate) struct SourceJson<'a> {
+    source: &'a str,
+    cluster: String,
+    keys: u64,
+    revision: u64,
+    last_write_ms: Option<u64>,
+    intact: bool,
+}
+
+impl<'a> SourceJson<'a> {
+    pub(crate) fn of(source: &'a str, state: &StateSummary) -> Self {
+        Self {
+            source,
+            cluster: state.end.cluster.to_string(),
+            keys: state.keys,
+            revision: state.end.revision.0,
+            last_write_ms: state.last_write.map(|time| time.0),
+            intact: state.is_intact,
+        }
+    }
 }
 
 /// Returns the result of a call to a keeper, or the reason why there is none.
@@ -121,7 +148,7 @@ impl Place {
             return self.read_files(credentials).await;
         };
         let running = survey(address, credentials).await?;
-        let applied = Some(running.applied).filter(|_| running.disk.name() == *data);
+        let applied = Some(running.applied.revision).filter(|_| running.disk.name() == *data);
         let deadline = Instant::now() + SAVE_TIMEOUT;
         loop {
             let saved = self.read_files(credentials).await?;
@@ -211,6 +238,8 @@ pub(crate) fn read_backup(name: &str) -> Result<SavedState, Failure> {
             store.insert_saved(item, lease_ttl);
         }
     }
+    check_version(store.state_machine_version(), STATE_MACHINE_VERSION)
+        .map_err(Failure::refused)?;
     let shown = file.display();
     let refused = |why: String| {
         Failure::refused(format!("{shown} {why}, so it cannot become a cluster")).hint(
@@ -245,5 +274,5 @@ pub(crate) fn read_backup(name: &str) -> Result<SavedState, Failure> {
         last_write: None,
         ..store.summary(end.cluster)
     };
-    Ok(SavedState { store, summary, settings: reader.settings() })
+    Ok(SavedState { store, summary, settings: reader.settings(), damage: None })
 }

@@ -207,7 +207,6 @@ impl Core {
     /// Returns the template for appends. The caller fills in `prev`, `batch` and `round`.
     fn header(&self) -> Append {
         Append {
-            incarnation: self.view.incarnation,
             promise: self.view.promise(),
             prev: EntryId::ZERO,
             batch: Bytes::new(),

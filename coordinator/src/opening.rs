@@ -1,8 +1,5 @@
 //! The commands that a coordinator orders after its barrier, and before it accepts requests.
 //!
-//! After data loss, the revision [jumps](jump) to a value based on the current time. The barrier performs the jump
-//! itself, unless its clock was wrong. A coordinator with a correct clock then orders it, if nothing was written since.
-//!
 //! A new cluster gets the newest state machine version, if all members support it. In a cluster with data, only the
 //! operator raises the version, because no machine can be downgraded to an older release afterwards.
 //!
@@ -14,7 +11,6 @@ use std::collections::BTreeMap;
 use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, NodeId};
-use quorate_protocol::jump;
 use quorate_protocol::shard::ShardIdentity;
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
@@ -23,7 +19,7 @@ use super::event::OwnReplica;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Opening {
-    /// This coordinator started the log, had a first view, or took over after data was abandoned.
+    /// This coordinator started the log, or had a first view.
     pub(super) is_founder: bool,
     /// The newest state machine version that each node supports, from its promise in this epoch.
     pub(super) supported_version: BTreeMap<NodeId, u32>,
@@ -47,13 +43,9 @@ impl Opening {
         may_wait: bool,
     ) -> AfterBarrier {
         let mut commands = Vec::new();
-        self.is_founder |= barrier.index == Index(1) || view.incarnation.0 > 0;
+        self.is_founder |= barrier.index == Index(1);
         if may_wait && !self.awaited(replica, view).is_empty() {
             return AfterBarrier::AwaitPromises;
-        }
-        if let Some(store) = replica.store.filter(|store| store.needs_jump()) {
-            let jump = jump::by_clock(store.revision(), replica.time);
-            commands.extend(jump.map(|revision| Command::SkipTo { revision }));
         }
         let to = replica.supported_version;
         let knows = |node| self.supported_version.get(&node).is_some_and(|known| *known >= to);

@@ -275,12 +275,8 @@ impl Stream {
             self.acked = EntryId::ZERO;
             self.opened_at = next;
         }
-        if matches!(refused, ReplicaRefused::OtherIncarnation { .. }) {
-            self.copy();
-        } else {
-            // Do not probe again before the next tick.
-            self.mode = StreamMode::Probing { prev: tail, asked: true };
-        }
+        // Do not probe again before the next tick.
+        self.mode = StreamMode::Probing { prev: tail, asked: true };
     }
 
     /// Handles a lost response. The append may still have arrived.

@@ -26,10 +26,9 @@ pub const FEED_BYTES_MAX: usize = 2 << 20;
 pub const TRANSFER_ORDER_INTERVAL: Millis = Millis(2_000);
 
 /// Returns an order to fetch a snapshot from this coordinator. The shell fills in the address. `header` provides the
-/// current incarnation and promise.
+/// current promise.
 pub(super) fn transfer_order(header: &Append) -> TransferOrder {
     TransferOrder {
-        incarnation: header.incarnation,
         promise: header.promise,
         source: header.promise.coordinator,
         address: String::new(),

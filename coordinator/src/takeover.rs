@@ -95,10 +95,6 @@ impl Core {
             return;
         }
         self.rounds.requeue();
-        if view.incarnation != self.view.incarnation {
-            // What another node acknowledged in the old incarnation does not make it ready for the new one.
-            self.streams.peers.retain(|node, _| *node == self.me);
-        }
         self.view = view;
         self.opening.is_founder |= active.is_empty();
         self.active = active;
@@ -117,7 +113,7 @@ impl Core {
     /// Sends `prepare` to every member of the active and the proposed view that has not promised yet.
     fn prepare_all(&mut self, step: &mut StepContext<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
-        let prepare = Prepare { incarnation: self.view.incarnation, promise: self.view.promise() };
+        let prepare = Prepare { promise: self.view.promise() };
         for to in self.active.union(&self.view.members).iter() {
             if !self.prepared.contains_key(&to) {
                 step.effects.push(Effect::Prepare { to, prepare });
@@ -172,12 +168,7 @@ impl Core {
         let Phase::Pulling { source, after, .. } = &mut self.phase else { return };
         self.retry_at = Some(step.now + PULL_RETRY_INTERVAL);
         *after = from;
-        let pull = Pull {
-            incarnation: self.view.incarnation,
-            promise: self.view.promise(),
-            after: from,
-            bytes_max: PULL_BYTES_MAX,
-        };
+        let pull = Pull { promise: self.view.promise(), after: from, bytes_max: PULL_BYTES_MAX };
         step.effects.push(Effect::Pull { from: *source, pull });
     }
 
@@ -397,11 +388,9 @@ impl Core {
             Phase::Activating if is_due => self.activate(step),
             Phase::Finishing if is_due => {
                 self.retry_at = Some(step.now + RETRY_INTERVAL);
-                let incarnation = self.view.incarnation;
                 let promise = self.view.promise();
                 for to in self.opening.awaited(step.replica, &self.view).iter() {
-                    step.effects
-                        .push(Effect::Prepare { to, prepare: Prepare { incarnation, promise } });
+                    step.effects.push(Effect::Prepare { to, prepare: Prepare { promise } });
                 }
             }
             _ => {}

@@ -9,11 +9,11 @@
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
 //! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  appoints the coordinator
 //! serve EPOCH MEMBER… [nodes=]    runs a complete takeover or membership change, in which all nodes respond
-//! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost [epoch=]
+//! prepared NODE POSITION | fenced=e2/n2 | marked | notready | lost [epoch=]
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
 //!                                 `full`: the node's log has no space left
 //! applying NODE…                  acknowledges all appends except the rounds
-//! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready|incarnation=inc0, lost NODE
+//! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready, lost NODE
 //! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
 //!                                 fingerprint of our own state
 //! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=] [epoch=]   `epoch`, here and elsewhere: the call was made in
@@ -49,7 +49,6 @@
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
 //! set NAME VALUE                  changes a setting; the next `live` notifies the coordinator
 //! shard ID VERSION                the registry belongs to this shard, which has this state machine version
-//! incarnation INCARNATION         sets the incarnation of later views
 //! settings [version=]             the server sends the settings to this node; prints the coordinator's version
 //! wait MS                         ticks every 10 ms
 //! own-log-lost VERSION            our own log lacks everything after this entry
@@ -72,9 +71,7 @@ use quorate_golden_scripts::{Args, ScriptResult, directory, members, parse, prom
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{
-    ClientId, Epoch, Fingerprint, Incarnation, Index, NodeId, RequestNumber, ShardId,
-};
+use quorate_protocol::ids::{ClientId, Epoch, Fingerprint, Index, NodeId, RequestNumber, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
@@ -106,7 +103,6 @@ struct Runner {
     sends_notices: bool,
     /// The nodes that have been members, as the server counts them.
     counted: Members,
-    incarnation: Incarnation,
 }
 
 impl Runner {
@@ -122,7 +118,6 @@ impl Runner {
             keeps_up: false,
             sends_notices: false,
             counted: Members::default(),
-            incarnation: Incarnation(0),
         }
     }
 
@@ -160,12 +155,7 @@ impl Runner {
     }
 
     fn view(&self, epoch: Epoch, members: &Members) -> View {
-        View {
-            incarnation: self.incarnation,
-            epoch,
-            coordinator: self.world.me,
-            members: members.clone(),
-        }
+        View { epoch, coordinator: self.world.me, members: members.clone() }
     }
 
     /// Returns the epoch in which a call was made. By default, that is the current epoch.
@@ -409,7 +399,6 @@ impl Runner {
     /// Changes the server's data. The coordinator learns of the change from the server's next message.
     fn change_registry(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<()> {
         match name {
-            "incarnation" => self.incarnation = args.take()?,
             "shard" => {
                 self.settings.shard = Some(ShardIdentity {
                     id: ShardId(args.take()?),
@@ -520,7 +509,7 @@ impl Runner {
             "activated" | "proposed" | "resigned" | "checked-in" | "live" => {
                 output = self.server_answers(name, args)?;
             }
-            "set" | "shard" | "incarnation" => self.change_registry(name, args)?,
+            "set" | "shard" => self.change_registry(name, args)?,
             "settings" => output = self.settings(args)?,
             "wait" => output = self.wait(args.take()?),
             "own-log-lost" => self.world.truncate(args.take()?),
@@ -600,8 +589,6 @@ impl goldenscript::Runner for Runner {
 fn refused(args: &mut Args<'_>) -> ScriptResult<Option<ReplicaRefused>> {
     Ok(if let Some(promised) = args.text("fenced") {
         Some(ReplicaRefused::Fenced { promised: promise(promised)? })
-    } else if let Some(mine) = args.text("incarnation") {
-        Some(ReplicaRefused::OtherIncarnation { mine: parse(mine)? })
     } else if args.flag("marked") {
         Some(ReplicaRefused::LostData)
     } else if args.flag("notready") {

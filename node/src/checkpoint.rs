@@ -4,8 +4,6 @@
 //! DIR/checkpoint            the newest checkpoint
 //! DIR/checkpoint.next       a checkpoint that is being written; never read
 //! DIR/checkpoint.damaged-N  an unusable checkpoint, set aside for the operator; safe to delete
-//! DIR/checkpoint.older      at an observer: the last checkpoint of a history that the cluster has abandoned
-//! DIR/checkpoint.older-N    the same for the second such history, and so on
 //!
 //! magic 8 bytes "quorckp2" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
@@ -19,6 +17,8 @@ use std::io::{self, Read, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use quorate_protocol::command::Command;
+use quorate_protocol::entry::decode_batch;
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::since::MOVE_FROM_1X;
 use quorate_store::{BadSnapshot, Loading, Part, Store};
@@ -26,7 +26,7 @@ use quorate_store::{BadSnapshot, Loading, Part, Store};
 use crate::core::recover::reconcile;
 use crate::core::replica::Recovered;
 use crate::log::LogState;
-use crate::log::disk::DiskLog;
+use crate::log::disk::{DiskLog, DiskOptions};
 use crate::log::error::OpenError;
 use crate::log::files::Files;
 use crate::log::recover::{check_disk, io_error};
@@ -126,30 +126,10 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(aside))
 }
 
-/// Hard-links the newest checkpoint under a second name, so that it outlives the next checkpoint. Returns the new path.
-/// Never replaces a checkpoint that was kept earlier.
-pub fn keep(dir: &Path) -> io::Result<PathBuf> {
-    let path = dir.join(NAME);
-    let inode = path.metadata()?.ino();
-    let mut kept = dir.join(format!("{NAME}.older"));
-    let mut number = 1;
-    // An interrupted attempt may already have linked this file.
-    while kept.symlink_metadata().is_ok_and(|other| other.ino() != inode) {
-        number += 1;
-        kept = dir.join(format!("{NAME}.older-{number}"));
-    }
-    if !kept.exists() {
-        fs::hard_link(&path, &kept)?;
-    }
-    quorate_disk::sync(dir)?;
-    Ok(kept)
-}
-
 /// Reconciles the log with the state from the newest checkpoint, and returns the data that the node starts with.
 pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result<Recovered> {
     let applied = state.applied();
-    let incarnation = state.incarnation();
-    let ops = reconcile(log.meta(), log.epochs(), incarnation, applied);
+    let ops = reconcile(log.meta(), log.epochs(), applied);
     let needs_snapshot = ops.is_none();
     if let Some(ops) = ops.filter(|ops| !ops.is_empty()) {
         tracing::info!(?ops, "the log was adjusted to the checkpoint");
@@ -159,6 +139,43 @@ pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result
     Ok(Recovered { log, applied, needs_snapshot })
 }
 
+/// Applies all entries of a node's log that follow the state of its checkpoint, whether or not they are committed. Changes
+/// no file. Returns whether the log is intact, and continues the checkpoint.
+pub fn replay(
+    store: &mut Store,
+    files: impl Files,
+    disk_id: DiskId,
+    supported_version: u32,
+) -> Result<bool, String> {
+    let options = DiskOptions { begun: true, ..DiskOptions::new(disk_id) };
+    let log = DiskLog::inspect(files, options).map_err(|error| error.to_string())?;
+    let is_intact = !log.meta().lost_data && store.applied().index >= log.epochs().base().index;
+    while log.epochs().holds(store.applied()) && store.applied() < log.epochs().last() {
+        let batch = log.read(store.applied().index, READ_BYTES).map_err(|it| it.to_string())?;
+        for frame in decode_batch(store.applied(), &batch).map_err(|it| it.to_string())? {
+            if let Command::RaiseVersion { to } = frame.entry.command {
+                check_version(to, supported_version)?;
+            }
+            let mut result = store.apply(frame.entry);
+            while result.is_none() {
+                result = store.apply_more();
+            }
+        }
+    }
+    Ok(is_intact)
+}
+
+/// Checks that a state with this state machine version can be used.
+///
+/// # Errors
+/// Fails with a sentence for the operator if `version` is not supported.
+pub fn check_version(version: u32, supported: u32) -> Result<(), String> {
+    match version <= supported {
+        true => Ok(()),
+        false => Err("a newer release has written the data; use that release".to_owned()),
+    }
+}
+
 fn header(magic: &[u8; 8], disk_id: DiskId) -> [u8; HEADER_BYTES] {
     let mut head = [0; HEADER_BYTES];
     head[..8].copy_from_slice(magic);
@@ -166,6 +183,12 @@ fn header(magic: &[u8; 8], disk_id: DiskId) -> [u8; HEADER_BYTES] {
     let checksum = crc32c::crc32c(&head[..24]);
     head[24..].copy_from_slice(&checksum.to_le_bytes());
     head
+}
+
+/// Returns the disk of the checkpoint that starts with these bytes.
+#[cfg(feature = "shell")]
+pub(crate) fn owner_of(start: &[u8]) -> Option<DiskId> {
+    owner(start.first_chunk()?, MAGIC)
 }
 
 /// Returns the disk id in a header, or `None` if the header is corrupt.
@@ -292,22 +315,6 @@ mod tests {
         assert_eq!(replace(File::create(&path).unwrap()), (3, 1));
         fs::hard_link(&path, &link).unwrap();
         assert_eq!(replace(File::create(&link).unwrap()), (0, 3 * FREE_BYTES + 1));
-    }
-
-    #[test]
-    fn each_kept_checkpoint_gets_one_name_of_its_own() {
-        let dir = tempfile::tempdir().unwrap();
-        let names = [(1, "checkpoint.older"), (2, "checkpoint.older-2"), (3, "checkpoint.older-3")];
-        for (keys, name) in names {
-            save(dir.path(), &mut filled(keys));
-            for _ in 0..2 {
-                assert_eq!(keep(dir.path()).unwrap(), dir.path().join(name));
-            }
-        }
-        for (keys, name) in names {
-            let kept = load_file(&dir.path().join(name), None).unwrap().unwrap();
-            assert_eq!(kept.applied(), EntryId::new(1, keys));
-        }
     }
 
     #[test]

@@ -9,7 +9,6 @@
 //!
 //! * [`core`]: every decision, as a pure state machine. Start there.
 //! * [`member`]: makes several servers act as one, by electing a leader and replicating the state to a majority.
-//! * [`rebuild`]: creates a new registry from the nodes' data, if the servers' disks are lost.
 //! * [`recovery`]: plans a new cluster from the data that has survived a disaster.
 //! * [`shell`]: the event loop, the sockets and the state file around a registry member. The simulator builds without
 //!   the shell.
@@ -19,7 +18,6 @@
 
 pub mod core;
 pub mod member;
-pub mod rebuild;
 pub mod recovery;
 #[cfg(feature = "shell")]
 pub mod shell;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{Item, Range};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
@@ -105,10 +104,7 @@ impl BackupWriter {
 
     /// Writes the next system keys from [`system_range`].
     pub fn system(&mut self, items: &[Item]) {
-        // The state machine version is specific to this cluster, so it is not backed up.
-        let is_saved =
-            |item: &&Item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion);
-        for item in items.iter().filter(is_saved) {
+        for item in items {
             if let Some(system) = self.fields(item) {
                 self.line(&to_json(SystemLine { system }));
             }

@@ -27,7 +27,12 @@ impl Health {
             return "unknown until the cluster has a coordinator".to_owned();
         }
         let with_node = servers_with_node(server);
-        let without_node = server.servers.len() - with_node;
+        // A machine that a recovery has not reached is listed, but nothing is known about it.
+        let is_unknown = |it: &&RegistryMemberStatus| {
+            !it.heard && !it.votes && server.nodes.beside(&it.address).is_empty()
+        };
+        let without_node =
+            server.servers.len() - with_node - server.servers.iter().filter(is_unknown).count();
         let has_separate_servers = with_node == 0 && without_node > 0;
         let size = match without_node {
             0 => counted(server.size, "machine"),

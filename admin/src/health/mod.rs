@@ -105,8 +105,7 @@ impl Health {
     /// Returns the status of the node with the most recent state, if any node has a state.
     pub fn newest_state(&self) -> Option<&NodeStatus> {
         let all = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
-        all.filter(|status| !status.needs_snapshot)
-            .max_by_key(|status| (status.incarnation, status.applied))
+        all.filter(|status| !status.needs_snapshot).max_by_key(|status| status.applied)
     }
 
     pub fn of(mut found: ClusterStatus) -> Self {
@@ -254,16 +253,12 @@ impl Health {
     }
 }
 
-/// Returns the newest active view that any process reports. Ignores views from an incarnation that the server has
-/// abandoned, which nodes may still report.
+/// Returns the newest active view that any process reports.
 fn newest_view(found: &ClusterStatus) -> Option<View> {
     let server = found.server.as_ref().ok().map(|(_, server)| server);
     let by_server = server.and_then(|server| server.active.clone());
     let by_nodes = found.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.view.clone());
-    let all = by_server.into_iter().chain(by_nodes);
-    let standing =
-        all.filter(|view| server.is_none_or(|server| view.incarnation >= server.incarnation));
-    standing.max_by_key(|view| (view.incarnation, view.epoch))
+    by_server.into_iter().chain(by_nodes).max_by_key(|view| view.epoch)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, Revision};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Revision};
 use quorate_protocol::rpc::kv::ObserverReport;
 use quorate_protocol::rpc::registry::RegistryMemberStatus;
 use quorate_protocol::time::Millis;
@@ -14,7 +14,7 @@ fn view(epoch: u64, coordinator: u32) -> View {
     let members = [1, 2, 3].map(NodeId).into_iter().collect();
     let epoch = Epoch(epoch);
     let coordinator = NodeId(coordinator);
-    View { incarnation: Incarnation(0), epoch, coordinator, members }
+    View { epoch, coordinator, members }
 }
 
 fn node(id: u32, role: Role, known: Option<View>, index: u64) -> NodeReport {
@@ -76,20 +76,14 @@ fn neither_a_proposal_nor_a_deposed_coordinator_is_shown_as_the_view() {
 }
 
 #[test]
-fn the_newest_view_of_the_current_incarnation_is_shown() {
+fn the_newest_view_is_shown() {
     let newest = |server: Option<View>, node: View| {
-        let mut found =
-            health(server, None, vec![self::node(1, Role::Member, Some(node), 9)]).found;
-        let newest = newest_view(&found).map(|view| view.epoch.0);
-        if let Ok((_, server)) = &mut found.server {
-            server.incarnation = Incarnation(1);
-        }
-        (newest, newest_view(&found).map(|view| view.epoch.0))
+        let found = health(server, None, vec![self::node(1, Role::Member, Some(node), 9)]).found;
+        newest_view(&found).map(|view| view.epoch.0)
     };
-    // The second value is the result after the server has abandoned that incarnation.
-    assert_eq!(newest(Some(view(3, 1)), view(4, 2)), (Some(4), None));
-    assert_eq!(newest(None, view(4, 2)), (Some(4), None));
-    assert_eq!(newest(Some(view(3, 1)), view(2, 2)), (Some(3), None));
+    assert_eq!(newest(Some(view(3, 1)), view(4, 2)), Some(4));
+    assert_eq!(newest(None, view(4, 2)), Some(4));
+    assert_eq!(newest(Some(view(3, 1)), view(2, 2)), Some(3));
 }
 
 #[test]
@@ -219,7 +213,7 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     let cut = health(Some(view(3, 1)), None, nodes.to_vec());
     assert!(cut.degraded().unwrap().contains("n2 and n3 cannot reach each other"));
 
-    // Right after `rebuild`, there is one member, and the others copy its data.
+    // Right after a recovery, there is one member, and the others copy its data.
     let alone = View { members: [NodeId(1)].into_iter().collect(), ..view(3, 1) };
     let mut nodes = vec![node(1, Role::Coordinator, None, 9)];
     assert_eq!(health(Some(alone.clone()), None, nodes.clone()).degraded(), None);

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use quorate_client::Value;
 use quorate_client::router::command::{Lifetime, Put};
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::units::counted;
 use serde_json::Value as Json;
 
@@ -127,6 +128,8 @@ impl ImportSource {
 }
 
 /// Skips system keys, and keys with a lease. An import would give a lock's holder and its waiters one creation revision.
+///
+/// Release 1.1 gave each key with a TTL a lease, so the leased keys of its backups get that TTL. Its clients have stopped.
 fn next_of_backup(
     reader: &mut BackupReader<impl BufRead>,
     expiring: &mut u64,
@@ -135,8 +138,8 @@ fn next_of_backup(
         if item.key.is_system() {
             continue;
         }
-        if lease_ttl.is_none() {
-            let lifetime = Lifetime::of_ttl(item.ttl);
+        if lease_ttl.is_none() || reader.provenance().cluster == ClusterId::default() {
+            let lifetime = Lifetime::of_ttl(item.ttl.or(lease_ttl));
             return Ok(Some(Put {
                 headers: item.headers,
                 lifetime,

@@ -57,6 +57,8 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
                 (true, false) => "joining",
                 (true, true) => "up",
             };
+            // A machine that a recovery has not reached is listed, but nothing is known about it.
+            let role = role.filter(|_| member.heard || member.votes);
             rows.push(Row::bare(&member.address, state, role));
         }
     }

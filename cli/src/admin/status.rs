@@ -277,7 +277,7 @@ fn names(nodes: &[NodeId]) -> String {
 #[cfg(test)]
 mod tests {
     use quorate_admin::ClusterStatus;
-    use quorate_protocol::ids::{Epoch, Incarnation};
+    use quorate_protocol::ids::Epoch;
     use quorate_protocol::rpc::registry::ServerStatus;
 
     use super::*;
@@ -285,7 +285,6 @@ mod tests {
     #[test]
     fn a_proposed_view_and_a_silent_member_are_labelled() {
         let view = |epoch| View {
-            incarnation: Incarnation(0),
             epoch: Epoch(epoch),
             coordinator: NodeId(1),
             members: [NodeId(1)].into_iter().collect(),

@@ -1,4 +1,4 @@
-//! Arguments of `backup`, `export`, `restore` and `import`.
+//! Arguments of `backup`, `export` and `import`.
 
 use std::path::PathBuf;
 

@@ -13,7 +13,7 @@ use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use quorate_cli_common::args::{
-    ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_duration, parse_node,
+    ClusterArgs, OperatorArgs, OutputArgs, ProcessArgs, TlsArgs, parse_duration, parse_node,
 };
 
 /// Options of a process that has a node: the endpoints that it offers to clients, and the size of its log segments.
@@ -128,6 +128,8 @@ pub(crate) struct Recover {
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
     #[command(flatten)]
     pub(crate) operator: OperatorArgs,
 }

@@ -109,10 +109,15 @@ pub(crate) enum Command {
     /// Copy the changes of a key prefix into a database (change data capture)
     #[command(subcommand)]
     Sink(SinkCommand),
-    /// Verify that a backup is complete and matches its checksum
+    /// Verify that a backup, or the data of a node, is complete and matches its checksums
+    ///
+    /// Damage to the last write of a node's log looks like an interrupted write, and is not reported.
     Verify {
-        /// The backup file, or `-` for standard input
-        file: PathBuf,
+        /// A backup, `-` for one on standard input, a data directory, the ADDRESS of a machine or an observer, or
+        /// ADDRESS/retired/NAME
+        source: PathBuf,
+        #[command(flatten)]
+        connect: ConnectArgs,
         #[command(flatten)]
         output: OutputArgs,
     },

@@ -28,7 +28,7 @@ mod whoami;
 mod cursor;
 mod origin;
 pub(crate) mod backup;
-mod offline;
+pub(crate) mod offline;
 mod from_etcd;
 pub(crate) mod hints;
 pub(crate) mod shards;

@@ -1,13 +1,17 @@
-//! `quorate backup --from`: creates a backup from the files of one node or observer.
+//! `quorate backup --from` and `quorate verify`, which read the files of one node or observer.
+
+use std::path::Path;
 
 use quorate_admin::backup::{AsOf, BackupWriter, Provenance, system_range};
+use quorate_cli_common::args::{ConnectArgs, Format};
 use quorate_cli_common::data::backup_file::BackupFile;
 use quorate_cli_common::data::time;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{json_line, print_data, print_message};
 use quorate_client::router::command::Range;
 use quorate_client::shards::core::common_keys;
 use quorate_node::shell::offline::SavedState;
+use quorate_protocol::units::counted;
 
 use super::keys::prefix_range;
 use crate::args::{Backup, Data};
@@ -23,7 +27,7 @@ pub(super) async fn backup_if_named(command: &Data) -> Option<Result<(), Failure
 
 async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let mut to = BackupFile::create(&args.file, args.force)?;
-    let SavedState { store, summary, settings } =
+    let SavedState { store, summary, settings, .. } =
         sources::read_named(source, &args.common.connect).await?;
     let mut writer = BackupWriter::default();
     let as_of = AsOf::Revision(store.revision());
@@ -69,5 +73,39 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
     if let Some(shard) = shard {
         print_message(&format!("warning: the file contains only the keys of {}", shard.id));
     }
+    if !summary.is_intact {
+        return Err(Failure::refused(format!(
+            "{source} has lost data, so the file has only what is readable"
+        )));
+    }
     Ok(())
+}
+
+/// Reads a whole source, which checks all its checksums.
+pub(crate) async fn verify(
+    source: &Path,
+    connect: &ConnectArgs,
+    format: Format,
+) -> Result<Code, Failure> {
+    let Some(name) = source.to_str().filter(|name| !sources::is_backup(name)) else {
+        return super::backup::verify(source, format);
+    };
+    let SavedState { summary, damage, .. } = sources::read_named(name, connect).await?;
+    let keys = counted(summary.keys, "key");
+    let as_of = AsOf::Revision(summary.end.revision);
+    if let Some(why) = damage {
+        return Err(Failure::refused(format!(
+            "{why}; the other files still have {keys} as of {as_of}"
+        )));
+    }
+    if !summary.is_intact {
+        return Err(Failure::refused(format!(
+            "{name} has lost data; {keys} as of {as_of} are readable"
+        )));
+    }
+    print_data(match format {
+        Format::Json => json_line(sources::SourceJson::of(name, &summary)),
+        Format::Text => format!("intact: {keys} as of {as_of}\n"),
+    })?;
+    Ok(Code::Done)
 }

@@ -183,7 +183,11 @@ async fn before_last_change(
     all.sort_by_key(|(_, change)| change.revision);
     let why = || format!("nothing to undo: the history contains no change to {name}");
     let newest = all.iter().map(|(_, change)| change.time).max();
-    let newest = newest.ok_or_else(|| Failure::new(Code::Missing, why()))?;
+    let newest = newest.ok_or_else(|| {
+        Failure::new(Code::Missing, why()).hint(
+            "the history has only recent changes, and none from before a move to another shard",
+        )
+    })?;
     let mut last = BTreeMap::from_iter(all.iter().copied());
     last.retain(|_, change| newest.since(change.time).0 <= SERIES_GAP_MS);
     let first = last.values().map(|change| change.time).fold(newest, Timestamp::min);

@@ -62,7 +62,7 @@ impl Connection {
     }
 
     /// Starts a second connection from the same addresses. A connection stays with the first cluster that it reaches,
-    /// so only a new one can reach a cluster that has replaced it, as after a restore.
+    /// so only a new one can reach an unrelated cluster that has replaced it.
     #[must_use]
     pub fn reopen(&self) -> Self {
         Self::start(self.0.links.anew(), ShardId(0))

@@ -15,6 +15,7 @@ use crate::connection::Connection;
 use crate::connection::core::Backoff;
 use crate::error::Error;
 use crate::random::random;
+use crate::shards::core::learn_map;
 
 /// The maximum age of the cached shard map. An older map is fetched again before use, because it might list a shard
 /// that has been removed.
@@ -73,15 +74,7 @@ impl Clusters {
     pub(super) fn merge(&self, status: &ShardStatus) {
         let KnownMap { map, asked, others, .. } = &mut *self.known.lock();
         asked.get_or_insert((Instant::now(), status.id));
-        // A suspended first shard updates addresses without making a new version.
-        let has_newer_addresses = status.id == ShardId::FIRST
-            && status.map.version == map.version
-            && status.map.shards != map.shards;
-        if has_newer_addresses {
-            Arc::make_mut(map).shards.clone_from(&status.map.shards);
-        }
-        if has_newer_addresses || status.map.version != map.version {
-            Arc::make_mut(map).merge(&status.map);
+        if learn_map(map, status) {
             others.retain(|shard, (site, _)| map.shards.get(shard) == Some(site));
         }
     }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{
-    Command, Cursor, CursorInfo, CursorName, Operation, OperationResult, Txn,
-};
+use quorate_protocol::command::{CursorInfo, CursorName, Operation, OperationResult, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::Level;
 use quorate_transport::dial::stub::within;
@@ -49,12 +47,6 @@ impl<'a> Cursors<'a> {
     ) -> Result<Revision, Error> {
         let remove = Operation::RemoveCursor(name.clone());
         Cursors(&self.0.pinned()).change(remove, options).await
-    }
-
-    /// Creates a cursor from a backup, unless it exists. Only an administrator may do so.
-    pub async fn restore(self, cursor: Cursor, timeout: Duration) -> Result<(), Error> {
-        let options = ChangeOptions::default().timeout(timeout);
-        self.0.pinned().command(Command::RestoreCursor(Box::new(cursor)), options).await.map(drop)
     }
 
     pub(crate) async fn change(

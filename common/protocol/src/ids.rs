@@ -73,12 +73,6 @@ number!(
     "i"
 );
 number!(
-    /// The number of the cluster's incarnation. It increases when an operator deliberately abandons data. Nodes with
-    /// data from another incarnation must copy the new state.
-    Incarnation(u64),
-    "inc"
-);
-number!(
     /// A client's sequence number for its requests.
     RequestNumber(u64),
     "r"
@@ -132,12 +126,6 @@ impl fmt::Display for NodeId {
             None => write!(f, "n{}", self.0),
         }
     }
-}
-
-impl Epoch {
-    /// The number of epochs that a rebuilt registry skips above the highest known epoch, because the lost registry may
-    /// have issued more. The state machine detects a rebuild by this gap.
-    pub const SKIPPED_BY_REBUILD: u64 = 1 << 20;
 }
 
 impl LeaseId {

@@ -2,8 +2,8 @@
 //! cluster.
 //!
 //! Fencing tokens and conditions on revisions are safe only if no revision is ever reused. A recovering cluster cannot
-//! know the last revision of the lost history. But no cluster creates a million revisions per second, so the current
-//! time in microseconds is higher than any lost revision.
+//! know the last revision of the lost history. But no cluster creates 100,000 revisions per second for long, so a
+//! revision that is derived from the time is higher than any lost one.
 
 use crate::ids::Revision;
 use crate::time::Timestamp;
@@ -14,14 +14,6 @@ pub const REVISION_GAP: u64 = 1_000_000_000;
 /// A clock reading beyond this value, in the year 2112, is treated as wrong. Revisions must stay exactly representable
 /// as JavaScript numbers.
 const CLOCK_REVISION_MAX: u64 = 1 << 52;
-
-/// Converts the time to a revision. Returns `None` if the clock is wrong: far in the future, or not beyond the `old`
-/// revision.
-#[must_use]
-pub fn by_clock(old: Revision, now: Timestamp) -> Option<Revision> {
-    let micros = now.0.checked_mul(1_000).filter(|micros| *micros <= CLOCK_REVISION_MAX)?;
-    (micros > old.0).then_some(Revision(micros))
-}
 
 /// 2026-01-01, in Unix milliseconds.
 const START_MS: u64 = 1_767_225_600_000;
@@ -69,20 +61,6 @@ mod tests {
         for (old, now, revision, is_by_clock) in table {
             let expected = Jump { revision: Revision(revision), is_by_clock };
             assert_eq!(past(Revision(old), Timestamp(now)), expected, "{old} {now}");
-        }
-    }
-
-    #[test]
-    fn only_a_plausible_clock_gives_a_revision() {
-        let table = [
-            (7, 1_800_000_000_000, Some(1_800_000_000_000_000)),
-            (5_000, 5, None),
-            (4_999, 5, Some(5_000)),
-            (7, 5_000_000_000_000, None),
-            (7, u64::MAX, None),
-        ];
-        for (old, now, new) in table {
-            assert_eq!(by_clock(Revision(old), Timestamp(now)), new.map(Revision), "{old} {now}");
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{DiskId, Epoch, Incarnation, Index, NodeId};
+use crate::ids::{DiskId, Epoch, NodeId};
 use crate::list;
 use crate::quorum;
 
@@ -108,7 +108,6 @@ impl fmt::Display for Members {
 /// A configuration of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
-    pub incarnation: Incarnation,
     /// The number of the proposal that created this view.
     pub epoch: Epoch,
     pub coordinator: NodeId,
@@ -126,8 +125,7 @@ impl View {
 
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{} {}", self.epoch, self.coordinator, self.members)?;
-        if self.incarnation.0 > 0 { write!(f, " {}", self.incarnation) } else { Ok(()) }
+        write!(f, "{}/{} {}", self.epoch, self.coordinator, self.members)
     }
 }
 
@@ -167,9 +165,6 @@ pub fn node_beside(server: &str) -> Option<String> {
 pub struct Directory(BTreeMap<NodeId, Registration>);
 
 impl Registration {
-    /// The floor of a node that may still hold data after `abandon-data`. It is below every real log position.
-    pub const SOME_DATA: EntryId = EntryId { epoch: Epoch(0), index: Index(1) };
-
     /// Returns whether the node has not registered yet. The first node that registers from its address gets its id.
     #[must_use]
     pub fn is_expected(&self) -> bool {
@@ -179,7 +174,7 @@ impl Registration {
     /// Returns whether a registry without a view must consider this node before it appoints the first coordinator.
     #[must_use]
     pub fn delays_first_view(&self) -> bool {
-        self.counted || self.lost_data || self.floor > EntryId::ZERO
+        self.counted || self.lost_data
     }
 
     /// The address for clients outside the cluster's network.

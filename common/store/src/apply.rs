@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use quorate_protocol::access::{Author, Denial, Principal, Via};
-use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
+use quorate_protocol::command::{Answer, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Incarnation, Index, LeaseId, Revision};
-use quorate_protocol::jump::{self, REVISION_GAP};
+use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::record::Key;
 
 use crate::changes::Origin;
@@ -96,10 +95,12 @@ impl Store {
                 }
                 Err(error) => Answer::Failed(error),
             },
-            Command::RestoreCursor(cursor) => self.restore_cursor(*cursor, &request.origin),
             Command::Purge(step) => self.purge(step, entry_id.index, &request.origin),
             Command::RaiseVersion { to } => self.raise_state_machine_version(to, &request.origin),
-            Command::Barrier(barrier) => self.open_epoch(entry_id, &request.origin, &barrier),
+            Command::Barrier(_) => {
+                self.on_new_epoch();
+                Answer::Done
+            }
         };
         self.charge_entry(cost_before);
         Some(self.record_answer(request, answer))
@@ -174,54 +175,6 @@ impl Store {
     pub fn apply_more(&mut self) -> Option<ApplyResult> {
         let execution = self.execution.take()?;
         self.run_slice(self.cost(), *execution)
-    }
-
-    /// Applies a barrier. After `abandon-data` or `rebuild`, the barrier starts a new history at a higher revision.
-    /// Writes might have been lost, and their revisions must not be reused, because an old login or watch would confuse
-    /// the new revisions with the lost ones.
-    fn open_epoch(&mut self, entry_id: EntryId, origin: &Origin, barrier: &Barrier) -> Answer {
-        let time = origin.time;
-        let is_new_history = self.predates_history(barrier.view.incarnation, entry_id.epoch);
-        self.on_new_epoch(entry_id, origin, is_new_history);
-        if is_new_history {
-            let before = self.revision;
-            self.incarnation = self.incarnation.max(barrier.view.incarnation);
-            // Derive a minimum revision from the number of recoveries, because the surviving state might be empty and
-            // not reflect earlier revision jumps.
-            let least = self.recoveries(entry_id.epoch).saturating_mul(REVISION_GAP);
-            let least = Revision(least).min(SKIPPED_REVISION_MAX);
-            // Prefer a revision derived from the clock. Adding the constant gap could move the revision ahead of the
-            // clock, and the next recovery needs the clock to be ahead of all revisions.
-            let by_clock = jump::by_clock(self.revision.max(least), time);
-            let by_gap = Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least);
-            self.revision = by_clock.unwrap_or(by_gap);
-            assert!(self.revision >= before, "a new history never lowers the revision");
-            self.changes.restart_history(self.revision, time);
-        }
-        Answer::Done
-    }
-
-    /// Returns whether `abandon-data` or `rebuild` has started a new history between this state and the given epoch.
-    #[must_use]
-    pub fn predates_history(&self, incarnation: Incarnation, epoch: Epoch) -> bool {
-        let skipped = epoch.0.saturating_sub(self.applied.epoch.0);
-        incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD
-    }
-
-    /// Returns the number of new histories that have started up to this epoch.
-    fn recoveries(&self, epoch: Epoch) -> u64 {
-        self.incarnation.0.saturating_add(epoch.0 / Epoch::SKIPPED_BY_REBUILD)
-    }
-
-    /// Returns whether the revision should still jump to the clock time. That is the case if a new history has no
-    /// changes yet, and its first revision was not derived from the clock. The result is also true if such a history
-    /// has compacted and freed all its changes, but an extra jump is harmless.
-    #[must_use]
-    pub fn needs_jump(&self) -> bool {
-        let is_unchanged = self.oldest() == self.revision && self.changes.newest() < self.revision;
-        let has_jumped =
-            jump::by_clock(Revision(0), self.changes.oldest_time()) == Some(self.revision);
-        self.recoveries(self.applied.epoch) > 0 && is_unchanged && !has_jumped
     }
 
     fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {

@@ -2,11 +2,11 @@
 
 use quorate_protocol::access::{Name, Principal, encode};
 use quorate_protocol::command::{
-    Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, CommandError, Cursor, CursorError, CursorInfo,
-    CursorName, SetCursor, TxnResult,
+    CURSORS_MAX, CURSORS_OF_USER_MAX, CommandError, Cursor, CursorError, CursorInfo, CursorName,
+    SetCursor,
 };
 use quorate_protocol::exact;
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Timestamp;
 
 use crate::changes::Origin;
@@ -97,20 +97,6 @@ impl Store {
                 Ok(old.revision)
             }
         }
-    }
-
-    pub(crate) fn restore_cursor(&mut self, cursor: Cursor, origin: &Origin) -> Answer {
-        if self.cursor(&cursor.name).is_none() {
-            if !self.has_room_for_cursor(&Principal::Machine) {
-                return Answer::Failed(CommandError::Cursor(cursor.name, CursorError::TooMany));
-            }
-            // The position stays in the old history, so the reader learns that it has missed changes.
-            let revision = cursor.revision.min(self.revision);
-            let cursor = Cursor { revision, holder: LeaseId::NONE, ..cursor };
-            self.set_system(&cursor.name.key(), Some(encode(&cursor)), origin);
-            self.revision = self.revision.next();
-        }
-        Answer::Txn(TxnResult { revision: self.revision, succeeded: true, results: Vec::new() })
     }
 
     /// Looks up a cursor. Fails if this transaction has already changed the cursor.

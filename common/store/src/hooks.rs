@@ -10,13 +10,11 @@ use std::sync::Arc;
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, CommandError, Txn};
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::shard_recovery::Decision;
 
 use crate::Store;
-use crate::changes::Origin;
 use crate::prepared::Prepared;
 
 impl Store {
@@ -65,12 +63,9 @@ impl Store {
         self.keeps_users()
     }
 
-    /// Called when an epoch starts. A shard suspends itself if the epoch starts a new history.
-    pub(crate) fn on_new_epoch(&mut self, barrier: EntryId, origin: &Origin, is_new_history: bool) {
-        let Some(shard) = &mut self.shard else { return };
-        shard.open_epoch();
-        if is_new_history {
-            self.suspend(barrier, origin);
+    pub(crate) fn on_new_epoch(&mut self) {
+        if let Some(shard) = &mut self.shard {
+            shard.open_epoch();
         }
     }
 }

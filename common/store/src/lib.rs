@@ -115,7 +115,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_protocol::access::Name;
 use quorate_protocol::command::CommandError;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Fingerprint, Incarnation, Index, LeaseId, Revision};
+use quorate_protocol::ids::{Fingerprint, Index, LeaseId, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::StateMemory;
 use quorate_protocol::rpc::source::Position;
@@ -154,7 +154,6 @@ const SKIPPED_REVISION_MAX: Revision = Revision(1 << 62);
 pub struct Store {
     /// The last entry that was applied.
     applied: EntryId,
-    incarnation: Incarnation,
     /// The index of the first state, if a recovery has founded the cluster. Otherwise zero.
     founded_at: Index,
     revision: Revision,
@@ -212,7 +211,6 @@ impl Store {
     pub fn with_limits(limits: SessionLimits) -> Self {
         Self {
             applied: EntryId::ZERO,
-            incarnation: Incarnation::default(),
             founded_at: Index(0),
             revision: Revision(1),
             records: Records::default(),
@@ -379,17 +377,10 @@ impl Store {
         self.revision
     }
 
-    /// Returns the incarnation of the last barrier.
-    #[must_use]
-    pub fn incarnation(&self) -> Incarnation {
-        self.incarnation
-    }
-
     /// Returns the last applied entry, with its revision and fingerprint.
     #[must_use]
     pub fn position(&self) -> Position {
         Position {
-            incarnation: self.incarnation,
             applied: self.applied,
             revision: self.revision,
             fingerprint: *self.fingerprints.back().expect("the last entry has a fingerprint"),

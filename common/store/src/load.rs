@@ -219,7 +219,6 @@ impl Loading {
         }
         Ok(Store {
             applied: head.applied,
-            incarnation: head.incarnation,
             founded_at: head.founded_at,
             revision: head.revision,
             records,

@@ -7,7 +7,7 @@
 //! 3. A request whose result is stored gets that result.
 //! 4. A request has expired if it may have been executed already: its start index is before the last use of an
 //!    evicted session, or its result may have been dropped. A request has also expired if its start index is after its
-//!    own entry, and so comes from an abandoned history. We could not determine later whether such a request has run.
+//!    own entry, and so comes from disks that were rolled back. We could not determine later whether such a request has run.
 //! 5. Any other request is new.
 //!
 //! All results share one memory budget. When it is exceeded, the store drops the oldest results of the user who uses

@@ -13,9 +13,7 @@ use std::sync::Arc;
 use quorate_protocol::command::Range;
 use quorate_protocol::entry::FRAME_HEADER_BYTES;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{
-    ClientId, Fingerprint, Incarnation, Index, LeaseId, RequestNumber, Revision,
-};
+use quorate_protocol::ids::{ClientId, Fingerprint, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -60,7 +58,6 @@ pub enum Part<R = Record> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     pub(crate) applied: EntryId,
-    pub(crate) incarnation: Incarnation,
     pub(crate) founded_at: Index,
     pub(crate) revision: Revision,
     pub(crate) oldest: Revision,
@@ -226,7 +223,6 @@ impl Store {
         let purged = self.last_purge().map_or(Revision(0), |purge| purge.through);
         let head = Head {
             applied: self.applied,
-            incarnation: self.incarnation,
             founded_at: self.founded_at,
             revision: self.revision,
             oldest: self.changes.oldest(),

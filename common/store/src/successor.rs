@@ -22,8 +22,9 @@ impl Store {
     pub fn summary(&self, cluster: ClusterId) -> StateSummary {
         // The coordinator of a new cluster may raise the version by itself.
         let own_writes = self.records.get(&SystemKey::StateMachineVersion.key()).is_some();
-        let has_writes =
-            self.revision.0 > 1 + u64::from(own_writes) || self.leases.iter().len() > 0;
+        let has_writes = self.revision.0 > 1 + u64::from(own_writes)
+            || self.leases.iter().len() > 0
+            || self.shard.is_some();
         StateSummary {
             end: SavedPosition { cluster, revision: self.revision, entry: self.applied },
             committed: self.revision,
@@ -57,23 +58,18 @@ impl Store {
         self.leases.attach(&key, before.as_ref(), Some(&record));
     }
 
-    /// Turns this state into the first state of the cluster at `site`, as of the entry `first` and the given revision.
-    /// Drops the history and the results kept for retries. A shard is suspended.
+    /// Turns this state into the first state of the cluster at `site`, as of the entry `first`, whose index is also the
+    /// new revision. Drops the history and the results kept for retries. A shard is suspended.
     ///
     /// The index of `first` must be above all indexes of the predecessors. A request that began there then counts as
     /// expired, and is never executed a second time.
     ///
     /// # Panics
-    /// Panics unless the index and the revision are above those of this state.
-    pub fn start_successor(
-        &mut self,
-        site: Site,
-        first: EntryId,
-        revision: Revision,
-        time: Timestamp,
-    ) {
+    /// Panics unless that index is above the index and the revision of this state.
+    pub fn start_successor(&mut self, site: Site, first: EntryId, time: Timestamp) {
+        let revision = Revision(first.index.0);
+        self.on_new_epoch();
         if let Some(shard) = &mut self.shard {
-            shard.open_epoch();
             shard.move_to(site);
         }
         self.suspend(first, &Origin { time, user: None });
@@ -118,12 +114,30 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::command::{Command, Operation, Put, Txn};
+    use quorate_protocol::command::{
+        Command, Operation, Put, STATE_MACHINE_VERSION, ShardCommand, Txn,
+    };
     use quorate_protocol::entry::{Entry, Token};
-    use quorate_protocol::ids::{ClientId, RequestNumber};
+    use quorate_protocol::ids::{ClientId, RequestNumber, ShardId};
 
     use super::*;
     use crate::{ApplyResult, Loading};
+
+    #[test]
+    fn a_shard_without_keys_is_not_empty() {
+        let mut store = Store::new();
+        store.apply(Entry::of(
+            EntryId::new(1, 1),
+            Command::RaiseVersion { to: STATE_MACHINE_VERSION },
+        ));
+        assert!(!store.summary(ClusterId(1)).has_writes);
+        let site = |id| Site { cluster: ClusterId(id), addresses: Vec::new() };
+        store.apply(Entry::of(
+            EntryId::new(1, 2),
+            ShardCommand::Add { own: site(1), id: ShardId(2), new: site(2) }.into(),
+        ));
+        assert!(store.summary(ClusterId(1)).has_writes);
+    }
 
     #[test]
     fn a_successor_keeps_the_keys_and_executes_no_request_of_its_predecessor() {
@@ -139,7 +153,7 @@ mod tests {
         old.apply(Entry::of(EntryId::new(1, 2), put.clone()));
         let items: Vec<_> = old.items(&Range::all()).collect();
         let site = Site { cluster: ClusterId(2), addresses: Vec::new() };
-        old.start_successor(site, EntryId::new(2, 500), Revision(500), Timestamp(1));
+        old.start_successor(site, EntryId::new(2, 500), Timestamp(1));
 
         let mut loading = Loading::default();
         old.encoded(100).for_each(|bytes| loading.take(&bytes).unwrap());

@@ -13,8 +13,9 @@
 //! if KEY created|modified|changes|lease|value|unchanged is|not|below|above WHAT     a condition of the next transaction
 //! then put …, else delete …               an operation of the next transaction; `then txn … end` nests
 //! commit [layer=]                         applies that transaction
-//! grant LEASE TTL_MS [key=], revoke LEASE [at=INDEX] [key=], compact REVISION, shrink REVISION, barrier [incarnation=] [epoch=]
+//! grant LEASE TTL_MS [key=], revoke LEASE [at=INDEX] [key=], compact REVISION, shrink REVISION, barrier  [epoch=]
 //! access CHANGE… [more=]                  changes users and roles, see `access.rs`; `more`: batch with the next
+//! recover ENTRY                           makes the state the first one of a successor
 //! raise VERSION                           raises the state machine version
 //! by WHO [gateway=] [observer=]           sets the author of later entries (initially a machine), see `access.rs`
 //! time MS                                 sets the timestamp of later entries

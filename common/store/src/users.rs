@@ -114,8 +114,6 @@ impl Draft<'_> {
                 if !old.is_removed {
                     return Err(AccessError::UserExists(name));
                 }
-                // An interrupted restore can leave attributes without their user.
-                self.remove_attributes(&name);
                 self.set_password(name, User { is_removed: false, ..old }, password);
             }
             AccessChange::SetPassword { user: name, password } => {
@@ -153,7 +151,6 @@ impl Draft<'_> {
                 revoke_before(&mut user, now.max(self.time));
                 self.put_user(name, &user);
             }
-            AccessChange::Restore { key, value } => self.restore(&key, &value)?,
             AccessChange::SetQuota { prefix, bytes_max } => self.set_quota(&prefix, bytes_max)?,
             AccessChange::SetAttribute { user, name, value } => {
                 self.user(&user)?;
@@ -335,41 +332,6 @@ impl Draft<'_> {
             return Err(invalid(format!(
                 "there are at most {QUOTAS_MAX} quotas, with prefixes of up to {GRANT_BYTES_MAX} bytes"
             )));
-        }
-        Ok(())
-    }
-
-    fn restore(&mut self, key: &Key, value: &Value) -> Result<(), AccessError> {
-        let damaged = || invalid(format!("the backup has an invalid record for {key}"));
-        match SystemKey::of(key).ok_or_else(damaged)? {
-            SystemKey::Switch => return self.change(AccessChange::Switch { on: true }),
-            SystemKey::StateMachineVersion => return Err(damaged()),
-            SystemKey::Quota(prefix) => {
-                let bytes_max = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
-                self.set_quota(&prefix, Some(bytes_max))?;
-            }
-            // The user need not exist yet, because a backup lists attributes before users.
-            SystemKey::Attribute { user, name } => {
-                self.set_attribute(user, name, Some(value.clone()))?;
-            }
-            SystemKey::Role(name) => {
-                let role: Role = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
-                role.grants.iter().try_for_each(check_grant)?;
-                self.put_role(name, &role);
-            }
-            SystemKey::User(name) => {
-                let mut user: User = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
-                user.roles.sort();
-                user.roles.dedup();
-                let old = self.record_of(&name);
-                revoke_before(&mut user, old.revoked_before);
-                old.revoked.into_iter().try_for_each(|serial| revoke(&mut user, serial))?;
-                if user.is_removed {
-                    self.remove_attributes(&name);
-                }
-                let password = user.password;
-                self.set_password(name, user, password);
-            }
         }
         Ok(())
     }

@@ -86,7 +86,6 @@ fn entry(entry: &Entry) -> String {
         Command::Shrink { revision } => format!("shrink r{revision}"),
         Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
         Command::Purge(_) => "purge".to_owned(),
-        Command::RestoreCursor(_) => "restore a cursor".to_owned(),
         Command::SkipTo { revision } => format!("skip to r{revision}"),
         Command::RaiseVersion { to } => format!("raise the version to {to}"),
     };

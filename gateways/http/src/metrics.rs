@@ -242,8 +242,7 @@ fn render_node(
     let is = |role| u64::from(node.role == role);
     let counts = is(Role::Coordinator) + is(Role::Member);
     let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
-    let newest =
-        all.filter(|it| it.incarnation == node.incarnation).map(|it| it.applied.index.0).max();
+    let newest = all.map(|it| it.applied.index.0).max();
     let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
     if node.role != Role::Observer {
         gauge("coordinates", "Whether this node is the coordinator.", is(Role::Coordinator));

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/retired/CLUSTER-DISK/           data that was set aside, laid out like DIR
 //! DIR/retired/CLUSTER-DISK/summary    a description of that data
+//! DIR/retired/CLUSTER-DISK/applied    the last revision that its node knew to be committed
 //! DIR/retired/CLUSTER-DISK.partial/   the order to retire the live data
 //! DIR/retired/state-CLUSTER           the staged first state of a new cluster
 //! DIR/retired/founding                the order to found that cluster
@@ -22,7 +23,7 @@ use quorate_node::shell::saved_news;
 use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::recovery::{Disk, Founder, Founding, Retired};
+use quorate_protocol::rpc::recovery::{AppliedRevision, Disk, Founder, Founding, Retired};
 use quorate_protocol::rpc::source::News;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
@@ -31,6 +32,7 @@ use quorate_server::shell::state_file::{self, StateFile};
 
 const PARTIAL: &str = ".partial";
 const SUMMARY: &str = "summary";
+const APPLIED: &str = "applied";
 const STAGED: &str = "state-";
 const FOUNDING: &str = "founding";
 
@@ -126,11 +128,22 @@ impl Home {
 
     /// Reads all data to describe it. The result has no name.
     fn describe(&self) -> Retired {
-        let saved = offline::read(Arc::new(LocalFiles(self.node_dir()))).ok().flatten();
-        let (state, of_node) = saved.map(|it| (it.summary, it.settings)).unzip();
+        let saved = offline::read(Arc::new(LocalFiles(self.node_dir())));
+        let is_unreadable = saved.is_err();
+        let saved = saved.ok().flatten();
+        let applied = fs::read(self.dir.join(APPLIED)).ok().and_then(|bytes| exact::decode(&bytes));
+        let (state, of_node) =
+            saved.map(|it| (it.summary.knowing(applied.unwrap_or_default()), it.settings)).unzip();
         // Of two copies with one version, the node's may have more revocations.
         let copies = self.settings().into_iter().chain(of_node.flatten());
-        Retired { name: String::new(), state, settings: copies.max_by_key(|it| it.version) }
+        let settings = copies.max_by_key(|it| it.version);
+        Retired {
+            name: String::new(),
+            cluster: self.disk().cluster,
+            state,
+            is_unreadable,
+            settings,
+        }
     }
 
     /// Returns the live or retired data with this name.
@@ -151,14 +164,17 @@ impl Home {
         Ok(())
     }
 
-    pub(super) fn order_retirement(&self) -> io::Result<()> {
+    pub(super) fn order_retirement(&self, applied: AppliedRevision) -> io::Result<()> {
         // A disk that was put back from a copy can be retired twice.
         let name = self.disk().name();
         let names =
             [name.clone()].into_iter().chain((2..).map(|number| format!("{name}-{number}")));
         let mut free = names.filter(|name| !self.retired_dir().join(name).exists());
         let name = free.next().expect("there is a free number");
-        quorate_disk::make(&self.retired_dir().join(format!("{name}{PARTIAL}")))?;
+        let partial = self.retired_dir().join(format!("{name}{PARTIAL}"));
+        quorate_disk::make(&partial)?;
+        // The disk may be full. Without this file, a plan only dates the loss earlier.
+        drop(quorate_disk::replace(&partial, APPLIED, encode(&applied).as_bytes()));
         quorate_disk::sync(&self.retired_dir())?;
         quorate_disk::sync(&self.dir)
     }
@@ -247,7 +263,7 @@ impl Home {
     fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
         // The live files are those of an empty process, or of an interrupted attempt.
         if ![ClusterId::default(), founding.cluster].contains(&self.disk().cluster) {
-            self.order_retirement()?;
+            self.order_retirement(AppliedRevision::default())?;
             self.finish_retirement()?;
         }
         self.live()?.iter().try_for_each(|path| remove(path))?;

@@ -19,7 +19,8 @@ use quorate_protocol::ids::ClusterId;
 use quorate_protocol::lineage::{Kinship, Lineage};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{
-    Disk, Founding, Identity, MachineSurvey, RecoveryRequest, RecoveryResponse, Retired,
+    AppliedRevision, Disk, Founding, Identity, MachineSurvey, RecoveryRequest, RecoveryResponse,
+    Retired,
 };
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::NODES_MAX;
@@ -146,8 +147,13 @@ impl Keeper {
 }
 
 fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<Finding> {
-    let end = retired.state.filter(|state| state.has_writes)?.end;
     let name = &retired.name;
+    if retired.is_unreadable || retired.state.is_some_and(|state| !state.is_intact) {
+        let what =
+            format!("retired/{name} is damaged, and may have writes that this cluster lacks");
+        return Some(kinds::RETIRED_WRITES.found(what));
+    }
+    let end = retired.state.filter(|state| state.has_writes)?.end;
     let lacking = match lineage.classify(cluster, end) {
         Kinship::Same | Kinship::Contained => {
             return Some(kinds::RETIRED_DATA.found(format!("retired/{name} is no longer needed")));
@@ -214,6 +220,10 @@ impl Shared {
         }
     }
 
+    fn applied(&self) -> AppliedRevision {
+        self.node.get().map(OwnNode::applied).unwrap_or_default()
+    }
+
     fn identity(&self) -> Identity {
         let record = self.home.record();
         let state = record.as_ref().and_then(|record| record.state());
@@ -224,7 +234,8 @@ impl Shared {
         }
     }
 
-    async fn survey(&self) -> MachineSurvey {
+    /// Returns the addresses of the cluster's processes, from the command line and from the saved files.
+    fn peers(&self) -> Vec<String> {
         let record = self.home.record();
         let state = record.as_ref().and_then(|record| record.state());
         let news = self.home.news();
@@ -233,7 +244,13 @@ impl Shared {
         let nodes = nodes.flat_map(|it| it.values()).map(|known| &known.address);
         let servers = state.into_iter().flat_map(|it| &it.servers).chain(&self.roles.configured);
         let peers: BTreeSet<_> = nodes.chain(servers).cloned().collect();
-        let found = identify_all(peers.into_iter().take(NODES_MAX), &self.credentials).await;
+        peers.into_iter().take(NODES_MAX).collect()
+    }
+
+    async fn survey(&self) -> MachineSurvey {
+        let found = identify_all(self.peers(), &self.credentials).await;
+        let record = self.home.record();
+        let state = record.as_ref().and_then(|record| record.state());
         // The command line of a machine is not updated when other machines are replaced.
         let listed = match state.filter(|it| !it.directory.is_empty()) {
             Some(state) => Vec::from_iter(state.servers.clone()),
@@ -250,7 +267,7 @@ impl Shared {
             node: self.roles.node.clone(),
             listed,
             registry: self.home.record().and_then(|record| record.summary()),
-            applied: self.node.get().map(OwnNode::revision).unwrap_or_default(),
+            applied: self.applied(),
             reaches: found
                 .into_iter()
                 .filter(|(_, it)| is_peer(&it.disk))
@@ -270,7 +287,7 @@ impl Shared {
                 RecoveryResponse::Read(Ok(files(data)?.read(file, *offset)?))
             }
             RecoveryRequest::Retire { seen } => {
-                self.order(*seen, || self.home.order_retirement())?;
+                self.order(*seen, || self.home.order_retirement(self.applied()))?;
                 RecoveryResponse::Retire(Ok(()))
             }
             RecoveryRequest::Stage { seen, cluster, offset, bytes } => {
@@ -330,7 +347,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns once it has ordered the retirement of the data, because a successor answers at a configured address.
+    /// Returns once it has ordered the retirement of the data, because a successor answers at the address of a peer.
     async fn wait_for_successor(&self) {
         let mut met = other_clusters_met().subscribe();
         loop {
@@ -338,7 +355,7 @@ impl Shared {
             let _ = met.changed().await;
             let disk = self.home.disk();
             if disk.cluster != ClusterId::default() && self.has_successor(disk.cluster).await {
-                match self.order(disk, || self.home.order_retirement()) {
+                match self.order(disk, || self.home.order_retirement(self.applied())) {
                     Ok(()) => {
                         return tracing::warn!(
                             "a recovery has replaced this cluster; retiring the data"
@@ -355,19 +372,20 @@ impl Shared {
 
     async fn has_successor(&self, cluster: ClusterId) -> bool {
         let Roles { server, node, configured } = &self.roles;
-        let others = configured.iter().filter(|address| Some(*address) != server.as_ref()).cloned();
-        let found = identify_all(Vec::from_iter(others), &self.credentials).await;
-        let mut successors =
-            found.iter().map(|(_, it)| &it.lineage).filter(|it| it.succeeds(cluster));
-        match server.as_ref().or(node.as_ref()) {
-            // A test restore may run at the address of a former machine.
-            Some(own) => successors.any(|lineage| lineage.machines.contains(own)),
+        let own = Vec::from_iter(server.iter().chain(node));
+        if own.is_empty() {
             // An observer follows a successor as a client does.
-            None => {
-                successors.next().is_some()
-                    && found.iter().all(|(_, it)| it.disk.cluster != cluster)
-            }
+            let found = identify_all(configured.clone(), &self.credentials).await;
+            return found.iter().any(|(_, it)| it.lineage.succeeds(cluster))
+                && found.iter().all(|(_, it)| it.disk.cluster != cluster);
         }
+        let mut others = self.peers();
+        others.retain(|address| !own.contains(&address));
+        let found = identify_all(others, &self.credentials).await;
+        // A test restore may run at the address of a former machine, so the successor must name this one.
+        found.iter().any(|(_, Identity { lineage, .. })| {
+            lineage.succeeds(cluster) && own.iter().any(|own| lineage.machines.contains(*own))
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 pub use quorate_coordinator::event::CallId;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Incarnation, NodeId};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
@@ -55,8 +55,9 @@ pub enum Event {
     Damaged,
     /// Old segments were dropped, and the log's base has moved up to this entry.
     LogDropped(EntryId),
-    /// A snapshot transfer ended. `None` means that it was abandoned, and the coordinator will order another.
-    Copied(Option<TransferDone>),
+    /// A snapshot as of this entry is on disk. `None` means that the transfer was abandoned, and the coordinator will order
+    /// another.
+    Copied(Option<EntryId>),
     /// Another node's heartbeat arrived, in a call or in a response.
     Heard(Box<Beat>),
     /// A node's address refuses connections.
@@ -67,13 +68,4 @@ pub enum Event {
     Stop,
     /// Time has passed.
     Tick,
-}
-
-/// A snapshot transfer is complete and on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransferDone {
-    /// The last entry that the snapshot includes.
-    pub snapshot: EntryId,
-    /// The incarnation of the source.
-    pub incarnation: Incarnation,
 }

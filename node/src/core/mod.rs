@@ -111,9 +111,7 @@ impl Core {
             Event::Announce(announcement) => {
                 let Announcement { active, nodes, .. } = *announcement;
                 // Each announcement has a connection of its own, so an older one may arrive last.
-                let is_old = active.as_ref().is_some_and(|view| {
-                    (view.incarnation, view.epoch) < (self.view.incarnation, self.view.epoch)
-                });
+                let is_old = active.as_ref().is_some_and(|view| view.epoch < self.view.epoch);
                 if !is_old {
                     self.learn_nodes(now, nodes, effects);
                 }
@@ -182,8 +180,7 @@ impl Core {
     }
 
     fn registered(&mut self, now: Moment, registered: Registered, effects: &mut Vec<Effect>) {
-        let Registered { cluster, node, settings, nodes, incarnation, active, newest, lost_data } =
-            registered;
+        let Registered { cluster, node, settings, nodes, active, newest, lost_data } = registered;
         if self.myself.identity != Some((cluster, node)) {
             self.myself.identity = Some((cluster, node));
             effects.push(Effect::Identify(cluster, node));
@@ -191,7 +188,7 @@ impl Core {
         self.registered = true;
         self.wanted_at = now;
         self.learn_settings(settings);
-        self.replica.registered(newest, lost_data, incarnation, effects);
+        self.replica.registered(newest, lost_data, effects);
         self.learn_nodes(now, nodes, effects);
         if let Some(view) = active {
             self.learn_view(now, view, effects);
@@ -209,7 +206,6 @@ impl Core {
             identity: self.myself.identity.map(|(cluster, node)| Identity {
                 node,
                 cluster,
-                incarnation: self.replica.incarnation(),
                 promised: self.replica.promised(),
                 position: self.replica.position(),
                 lost_data: self.replica.lost_data(),
@@ -230,7 +226,6 @@ impl Core {
         Survey {
             node: self.node().filter(|_| self.registered),
             disk_id: self.myself.disk_id,
-            incarnation: self.replica.incarnation(),
             promised: self.replica.promised(),
             position: self.replica.position(),
             lost_data: self.replica.lost_data(),
@@ -247,7 +242,6 @@ impl Core {
     ) -> Result<(), AppointRefused> {
         let view = &appointment.view;
         let promised = self.replica.promised();
-        let mine = self.replica.incarnation();
         let ours = self.myself.identity.is_some_and(|(cluster, node)| {
             cluster == appointment.cluster && node == view.coordinator
         });
@@ -262,11 +256,6 @@ impl Core {
         if continued || !promised.admits(&view.promise()) {
             return Err(AppointRefused::Promised { promised });
         }
-        // The first view of a newer incarnation starts with the data of the node appointed to it.
-        let starts = appointment.active.is_empty() && view.incarnation > mine;
-        if view.incarnation != mine && !starts {
-            return Err(AppointRefused::OtherIncarnation { mine });
-        }
         if !self.replica.has_state() {
             // There may be no other node to copy from, but the old checkpoint is still on disk.
             if self.replica.has_copy_failed() {
@@ -274,11 +263,8 @@ impl Core {
             }
             return Err(AppointRefused::Copying);
         }
-        if self.replica.lost_data() && !starts {
+        if self.replica.lost_data() {
             return Err(AppointRefused::LostData);
-        }
-        if starts {
-            self.replica.adopt_incarnation(view.incarnation, effects);
         }
         self.learn_settings(appointment.settings.clone());
         self.learn_nodes(now, appointment.nodes.clone(), effects);
@@ -308,8 +294,7 @@ impl Core {
 
     /// Follows a newer active view.
     fn learn_view(&mut self, now: Moment, view: View, effects: &mut Vec<Effect>) {
-        let newer = (view.incarnation, view.epoch) > (self.view.incarnation, self.view.epoch);
-        if newer {
+        if view.epoch > self.view.epoch {
             self.detector.view_changed(now, &self.view.members, &view.members);
             self.view = view;
         }
@@ -424,7 +409,6 @@ impl Core {
             node,
             disk_id: self.myself.disk_id,
             address: self.myself.address.clone(),
-            incarnation: self.replica.incarnation(),
             promised: self.replica.promised(),
             view: self.view.clone(),
             position: self.replica.position(),

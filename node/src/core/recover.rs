@@ -4,7 +4,6 @@
 //! the checkpoint, the node fetches a snapshot from another node.
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::Incarnation;
 
 use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, Meta};
@@ -12,16 +11,7 @@ use crate::log::{LogOp, Meta};
 /// Returns the operations that make the log consistent with the newest checkpoint, or `None` if the log lacks the
 /// entries that follow the checkpoint. Without a checkpoint, `applied` is zero.
 #[must_use]
-pub fn reconcile(
-    meta: &Meta,
-    epochs: &EpochIndex,
-    incarnation: Incarnation,
-    applied: EntryId,
-) -> Option<Vec<LogOp>> {
-    if incarnation > meta.incarnation && applied > EntryId::ZERO {
-        // A snapshot transfer from a newer incarnation finished, but the process exited before it replaced the log.
-        return Some(vec![LogOp::Incarnation(incarnation), LogOp::Rebase(applied)]);
-    }
+pub fn reconcile(meta: &Meta, epochs: &EpochIndex, applied: EntryId) -> Option<Vec<LogOp>> {
     if applied.index < epochs.base().index {
         return None;
     }
@@ -62,12 +52,8 @@ mod tests {
             (v(1, 0), &[1, 1, 2, 2, 2], v(3, 4), rebase(v(3, 4)), "a dead coordinator's tail"),
         ];
         for (base, epochs, applied, expected, why) in table {
-            let found = reconcile(&Meta::default(), &log(base, epochs), Incarnation(0), applied);
+            let found = reconcile(&Meta::default(), &log(base, epochs), applied);
             assert_eq!(found, expected, "{why}");
         }
-        let newer = reconcile(&Meta::default(), &log(v(0, 0), &[1]), Incarnation(1), v(2, 3));
-        assert_eq!(newer, Some(vec![LogOp::Incarnation(Incarnation(1)), LogOp::Rebase(v(2, 3))]));
-        let empty = reconcile(&Meta::default(), &log(v(0, 0), &[1]), Incarnation(1), v(0, 0));
-        assert_eq!(empty, Some(Vec::new()), "only a snapshot replaces the log");
     }
 }

@@ -4,18 +4,18 @@
 //! own durable step (an atomic log write) and all earlier steps.
 //!
 //! * `append`: moves entries from a coordinator into the log and from the log into the state, and answers read rounds.
-//! * `incarnation`: registration, lost-data marks, incarnations and snapshot transfers.
+//! * `repair`: registration, lost-data marks and snapshot transfers.
 //!
 //! This file contains the parts that both modules share: durable steps, promises, and refusals.
 
 mod append;
-mod incarnation;
+mod repair;
 
 use std::collections::VecDeque;
 
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{Epoch, Incarnation};
+use quorate_protocol::ids::Epoch;
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Prepare, Prepared, Pull, Pulled, ReplicaResponse};
@@ -126,11 +126,6 @@ impl Replica {
         epoch <= self.epoch_at_start
     }
 
-    #[must_use]
-    pub fn incarnation(&self) -> Incarnation {
-        self.log.meta.incarnation
-    }
-
     /// Whether this replica has lost data that it had acknowledged.
     #[must_use]
     pub fn lost_data(&self) -> bool {
@@ -220,17 +215,15 @@ impl Replica {
     /// Returns the replica's promise, or `None` if the replica would refuse that coordinator's appends.
     pub(crate) fn follows(&self) -> Option<Promise> {
         let promised = self.log.meta.promised;
-        self.refusal(self.incarnation(), promised).is_none().then_some(promised)
+        self.refusal(promised).is_none().then_some(promised)
     }
 
     /// Returns the reason for refusing a coordinator's call under `promise`, if there is one.
-    fn refusal(&self, incarnation: Incarnation, promise: Promise) -> Option<ReplicaRefused> {
+    fn refusal(&self, promise: Promise) -> Option<ReplicaRefused> {
         if !self.ready {
             Some(ReplicaRefused::NotReady)
         } else if !self.log.meta.promised.admits(&promise) {
             Some(ReplicaRefused::Fenced { promised: self.log.meta.promised })
-        } else if incarnation != self.log.meta.incarnation {
-            Some(ReplicaRefused::OtherIncarnation { mine: self.log.meta.incarnation })
         } else if self.log.meta.lost_data {
             Some(ReplicaRefused::LostData)
         } else {
@@ -239,11 +232,7 @@ impl Replica {
     }
 
     pub(super) fn prepare(&mut self, call: CallId, prepare: Prepare, effects: &mut Vec<Effect>) {
-        // A node with data from an older incarnation can still promise. It responds that it has no entries of the new
-        // incarnation.
-        let is_outdated = self.incarnation() < prepare.incarnation;
-        let incarnation = prepare.incarnation.min(self.incarnation());
-        if let Some(refused) = self.refusal(incarnation, prepare.promise) {
+        if let Some(refused) = self.refusal(prepare.promise) {
             let reply = ReplicaResponse::Prepare(Err(refused));
             return effects.push(Effect::Reply(call, reply));
         }
@@ -255,18 +244,18 @@ impl Replica {
             self.promised() == prepare.promise,
             "INV-3: a prepare is answered under its promise"
         );
-        let [position, log_base, applied] = match is_outdated {
-            true => [EntryId::ZERO; 3],
-            false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],
+        let prepared = Prepared {
+            position: self.log.epochs.last(),
+            log_base: self.log.epochs.base(),
+            applied: self.applied,
+            supported_version: self.supported_version,
         };
-        let prepared =
-            Prepared { position, log_base, applied, supported_version: self.supported_version };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }
 
     pub(super) fn pull(&mut self, call: CallId, pull: Pull, effects: &mut Vec<Effect>) {
         let answer = |answer| Effect::Reply(call, ReplicaResponse::Pull(answer));
-        effects.push(if let Some(refused) = self.refusal(pull.incarnation, pull.promise) {
+        effects.push(if let Some(refused) = self.refusal(pull.promise) {
             answer(Pulled::Refused(refused))
         } else if pull.promise != self.log.meta.promised {
             // Only the coordinator that we promised to follow may read uncommitted entries.

@@ -5,24 +5,24 @@
 //! range of entries as `3.6..3.8`. Times are in milliseconds. A list that contains a comma must be quoted.
 //!
 //! ```text
-//! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1] [incarnation=inc1]
+//! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1]
 //!     [remembered=] [needs-copy=] [marked=] [unknown=]
 //!                                 starts a node with this disk state; `remembered`: the checkpoint recorded
 //!                                 in the log; `unknown`: the node has never registered
-//! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [incarnation=inc1] [marked=]
-//! prepare CALL e4/n3 [incarnation=]
-//! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=] [incarnation=]
+//! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [marked=]
+//! prepare CALL e4/n3
+//! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=]
 //!     [full=]                     `full`: our log has no space left
 //! committed 3.6                   a gateway knows that this entry is committed
-//! pull CALL e4/n1 after=3.5 [incarnation=]
-//! copy-from CALL e3/n1 source=n3 [differs=] [incarnation=]
-//! copied VERSION [incarnation=] | failed
+//! pull CALL e4/n1 after=3.5
+//! copy-from CALL e3/n1 source=n3 [differs=]
+//! copied VERSION | failed
 //! persisted [STEP], applied [VERSION], checkpoint VERSION, dropped VERSION, damaged
 //! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=]
 //!     [limit=]                    `limit`: the sender's `state_bytes_max`
 //! refused NODE
-//! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [incarnation=] [cluster=]
-//! announce e4/n1 MEMBER... [nodes="n1,n2"], activated e4/n1 MEMBER... [incarnation=], survey CALL
+//! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [cluster=]
+//! announce e4/n1 MEMBER... [nodes="n1,n2"], activated e4/n1 MEMBER..., survey CALL
 //! set NAME VALUE                  the server changes a setting
 //! wait MS                         ticks every 10 ms
 //! check-in                        asks whether a check-in with the server is due
@@ -31,8 +31,7 @@
 //! stop, state, staleness
 //! ```
 //!
-//! Without an argument, `persisted` and `applied` complete everything that was requested. `incarnation` defaults to the
-//! node's own. Views print their incarnation unless it is 0.
+//! Without an argument, `persisted` and `applied` complete everything that was requested.  
 
 mod print;
 
@@ -45,7 +44,7 @@ use quorate_golden_scripts::{
 };
 use quorate_protocol::entry::{Entry, Frame, decode_batch};
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{ClusterId, DiskId, Incarnation, Index, NodeId};
+use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
@@ -55,7 +54,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::View;
 
 use super::effect::Effect;
-use super::event::{CallId, Event, Ticket, TransferDone};
+use super::event::{CallId, Event, Ticket};
 use super::replica::Recovered;
 use super::{Core, NodeIdentity};
 use crate::log::epoch_index::EpochIndex;
@@ -114,7 +113,6 @@ impl Runner {
             epochs.extend(entry_id);
         }
         let meta = Meta {
-            incarnation: args.key("incarnation")?.unwrap_or_default(),
             promised: args.key_as("promised", promise)?.unwrap_or_default(),
             durable_applied: args.key("remembered")?.unwrap_or(applied),
             lost_data: args.flag("marked"),
@@ -126,21 +124,15 @@ impl Runner {
         Ok(())
     }
 
-    fn incarnation(&self, args: &mut Args<'_>) -> ScriptResult<Incarnation> {
-        Ok(args.key("incarnation")?.unwrap_or(self.core.replica().incarnation()))
-    }
-
     fn registered(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
-        let incarnation = self.incarnation(args)?;
         let node = self.core.node().unwrap_or(ME);
-        let active = args.key_as("active", |text| one_view(incarnation, text))?;
+        let active = args.key_as("active", one_view)?;
         let of_view = active.as_ref().map(|view| view.members.with(node)).unwrap_or_default();
         Ok(Event::Registered(Box::new(Registered {
             cluster: ClusterId(CLUSTER),
             node,
             settings: self.settings.clone(),
             nodes: directory(&args.key_as("nodes", members)?.unwrap_or(of_view)),
-            incarnation,
             newest: args.key_as("newest", promise)?.unwrap_or(self.core.replica().promised()),
             active,
             lost_data: args.flag("marked"),
@@ -150,7 +142,6 @@ impl Runner {
     fn append(&mut self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let call = call(args)?;
         let promise = args.take_as(promise)?;
-        let incarnation = self.incarnation(args)?;
         let prev = args.key("prev")?.ok_or("after what?")?;
         let round = args.flag("round").then(|| {
             self.rounds += 1;
@@ -163,19 +154,17 @@ impl Runner {
             entries.extend(entry_ids(text)?);
         }
         let (batch, frames) = batch(prev, &entries)?;
-        let append = Append { incarnation, promise, prev, batch, committed, round };
+        let append = Append { promise, prev, batch, committed, round };
         Ok(Event::Append { call, append, frames, room })
     }
 
     fn beat(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let node: NodeId = args.take()?;
-        let incarnation = self.incarnation(args)?;
-        let view = args.key_as("view", |text| one_view(incarnation, text))?.unwrap_or_default();
+        let view = args.key_as("view", one_view)?.unwrap_or_default();
         Ok(Event::Heard(Box::new(Beat {
             node,
             disk_id: DiskId(args.key("disk")?.unwrap_or(u128::from(node.0))),
             address: args.text("address").map_or(format!("host{}", node.0), str::to_owned),
-            incarnation,
             promised: view.promise(),
             view,
             position: args.key("position")?.unwrap_or_default(),
@@ -199,7 +188,7 @@ impl Runner {
 
     /// Parses a view that is given as separate arguments, such as `e4/n1 n1 n2`.
     fn view(&self, args: &mut Args<'_>) -> ScriptResult<View> {
-        Ok(view(self.incarnation(args)?, args.take_as(promise)?, args.rest()?))
+        Ok(view(args.take_as(promise)?, args.rest()?))
     }
 
     /// Parses a coordinator's call into an event.
@@ -209,21 +198,17 @@ impl Runner {
         }
         let call = call(args)?;
         let promise: Promise = args.take_as(promise)?;
-        let incarnation = self.incarnation(args)?;
         Ok(match name {
-            "prepare" => Event::Prepare(call, Prepare { incarnation, promise }),
+            "prepare" => Event::Prepare(call, Prepare { promise }),
             "pull" => {
                 let after = args.key("after")?.ok_or("after what?")?;
-                Event::Pull(call, Pull { incarnation, promise, after, bytes_max: 1 })
+                Event::Pull(call, Pull { promise, after, bytes_max: 1 })
             }
             _ => {
                 let source = args.key("source")?.ok_or("from whom?")?;
                 let address = String::new();
                 let differs = args.flag("differs");
-                Event::TransferFrom(
-                    call,
-                    TransferOrder { incarnation, promise, source, address, differs },
-                )
+                Event::TransferFrom(call, TransferOrder { promise, source, address, differs })
             }
         })
     }
@@ -240,13 +225,10 @@ impl Runner {
             "committed" => Event::Committed(args.take()?),
             "damaged" => Event::Damaged,
             "dropped" => Event::LogDropped(args.take()?),
-            "copied" => {
-                let incarnation = self.incarnation(args)?;
-                Event::Copied(match args.word().ok_or("up to where?")? {
-                    "failed" => None,
-                    snapshot => Some(TransferDone { snapshot: parse(snapshot)?, incarnation }),
-                })
-            }
+            "copied" => Event::Copied(match args.word().ok_or("up to where?")? {
+                "failed" => None,
+                snapshot => Some(parse(snapshot)?),
+            }),
             "beat" => self.beat(args)?,
             "refused" => Event::RefusedBy(args.take()?),
             "appoint" => self.appoint(args)?,
@@ -329,9 +311,9 @@ fn call(args: &mut Args<'_>) -> ScriptResult<CallId> {
 }
 
 /// Parses a view that is given as one argument, such as `e3/n1 n1,n2,n3`.
-fn one_view(incarnation: Incarnation, text: &str) -> ScriptResult<View> {
+fn one_view(text: &str) -> ScriptResult<View> {
     let (by, of) = text.split_once(' ').ok_or("a view is EPOCH/NODE MEMBERS")?;
-    Ok(view(incarnation, promise(by)?, members(of)?))
+    Ok(view(promise(by)?, members(of)?))
 }
 
 /// Parses `3.6`, `3.6..3.8`, or a list of such items.

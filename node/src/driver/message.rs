@@ -152,9 +152,6 @@ pub enum CheckpointStep {
     End(EntryId),
     /// Abandon the new checkpoint. Not answered.
     GiveUp,
-    /// Hard-link the old checkpoint under a second name. It is the last checkpoint of a history that the cluster has
-    /// abandoned, and must not be overwritten.
-    Keep,
     /// Set the old checkpoint aside, so that it is never used again. Not answered.
     Discard,
 }

@@ -157,13 +157,8 @@ impl Driver {
     }
 
     fn answer_observer(&mut self, observer: NodeId) {
-        let awaits_new_history = self.awaits_new_history();
         let Some(known) = self.observers.known.get_mut(&observer) else { return };
         let Some((call, Follow { after, bytes_max, .. }, came_at)) = known.waiting else { return };
-        if awaits_new_history {
-            known.waiting = None;
-            return self.answer_follow(call, Err(Refused::Behind));
-        }
         let log = self.node.replica().epochs();
         // Right after a snapshot transfer, the log may still contain a failed coordinator's entries.
         let Some(store) = self.store.as_ref().filter(|store| log.holds(store.applied())) else {
@@ -176,9 +171,6 @@ impl Driver {
         let may_wait = waited < WAIT_MAX;
         let differs = log.id_at(index).is_some_and(|ours| ours != after.applied)
             || store.fingerprint_at(index).is_some_and(|ours| ours != after.fingerprint);
-        // The entries before a recovery's barrier would look like the observer's own history to its watches.
-        let needs_snapshot =
-            !log.holds(after.applied) || store.position().has_more_recoveries_than(&after);
         // `None` means that the entries must be read from the log.
         let offer = if index >= last && may_wait {
             return;
@@ -186,7 +178,7 @@ impl Driver {
             Some(Offer::Nothing)
         } else if differs {
             Some(Offer::Differs)
-        } else if needs_snapshot {
+        } else if !log.holds(after.applied) {
             Some(Offer::Nothing)
         } else if index == last {
             Some(Offer::Entries(Bytes::new()))

@@ -29,14 +29,6 @@ impl Driver {
         age.is_none_or(|age| age > age_max)
     }
 
-    /// Returns whether this node knows of a recovery whose barrier it has not applied yet. The entries before that
-    /// barrier may reuse the revisions of lost writes, so watches and observers must not receive them.
-    pub(super) fn awaits_new_history(&self) -> bool {
-        let replica = self.node.replica();
-        let Some(store) = &self.store else { return false };
-        store.predates_history(replica.incarnation(), replica.promised().epoch)
-    }
-
     /// Returns the number of watches that are waiting for changes.
     #[must_use]
     pub fn watchers(&self) -> usize {
@@ -52,7 +44,6 @@ impl Driver {
             age,
             has_caught_up: self.store.is_some() && (serves || age.is_some()),
             is_behind: self.is_too_old(age),
-            awaits_new_history: self.awaits_new_history(),
             part_bytes: self.part_bytes,
             store: self.store.as_ref(),
             waiting: &mut self.waiting,

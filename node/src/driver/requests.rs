@@ -232,7 +232,7 @@ impl Driver {
     }
 
     /// Returns where clients can find the coordinator, for use when the server is unreachable.
-    fn coordinator_info(&self) -> CoordinatorInfo {
+    pub(super) fn coordinator_info(&self) -> CoordinatorInfo {
         let nodes = self.node.nodes();
         let coordinator = self.node.view().map(|view| view.coordinator);
         let suspects = |node| self.node.detector().suspects(self.now, node, self.node.settings());
@@ -240,7 +240,8 @@ impl Driver {
         CoordinatorInfo {
             coordinator: coordinator
                 .and_then(|node| Some((node, nodes.get(&node)?.address.clone()))),
-            epoch: self.node.replica().promised().epoch,
+            // A newer promise may be for another coordinator, and would make this one look current.
+            epoch: self.node.view().map(|view| view.epoch).unwrap_or_default(),
             electing,
             nodes: nodes.iter().map(|(node, known)| (*node, known.address.clone())).collect(),
         }
@@ -272,7 +273,6 @@ impl Driver {
             cluster: myself.identity.map(|(cluster, _)| cluster),
             node: self.node.node(),
             disk_id: myself.disk_id,
-            incarnation: replica.incarnation(),
             role: self.role(),
             view: self.node.view().cloned(),
             promised: replica.promised(),

@@ -164,13 +164,12 @@ fn a_node_that_has_not_caught_up_answers_no_stale_read_and_lets_no_watch_wait() 
     let mut driver = driver();
     let mut times = Times::default();
     let members = [NodeId(1), NodeId(2)].into_iter().collect();
-    let view = View { epoch: Epoch(1), coordinator: NodeId(2), members, ..View::default() };
+    let view = View { epoch: Epoch(1), coordinator: NodeId(2), members };
     let registered = Registered {
         cluster: ClusterId(7),
         node: NodeId(1),
         settings: Settings::default(),
         nodes: quorate_golden_scripts::directory(&view.members),
-        incarnation: view.incarnation,
         active: Some(view.clone()),
         newest: view.promise(),
         lost_data: false,
@@ -203,7 +202,6 @@ fn a_node_that_has_not_caught_up_answers_no_stale_read_and_lets_no_watch_wait() 
     let mut batch = bytes::BytesMut::new();
     Entry::barrier(barrier).encode(&mut batch);
     let append = Append {
-        incarnation: view.incarnation,
         promise: view.promise(),
         prev: EntryId::ZERO,
         batch: batch.freeze(),
@@ -214,4 +212,23 @@ fn a_node_that_has_not_caught_up_answers_no_stale_read_and_lets_no_watch_wait() 
     assert_eq!(refusals_at(&mut driver, Moment(0)), 0);
     let later = Moment(0) + Millis(1_010);
     assert_eq!(refusals_at(&mut driver, later), 2, "both watches, but not the stale read");
+}
+
+/// A node that is cut off after its promise would otherwise keep clients at the old coordinator.
+#[test]
+fn a_node_names_the_coordinator_with_the_epoch_of_its_view() {
+    let mut driver = driver();
+    let members = [NodeId(1), NodeId(2)].into_iter().collect();
+    let view = View { epoch: Epoch(1), coordinator: NodeId(1), members };
+    let registered = Registered {
+        cluster: ClusterId(7),
+        node: NodeId(1),
+        settings: Settings::default(),
+        nodes: quorate_golden_scripts::directory(&view.members),
+        active: Some(view),
+        newest: quorate_golden_scripts::promise("e2/n2").unwrap(),
+        lost_data: false,
+    };
+    driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut Times::default());
+    assert_eq!(driver.coordinator_info().epoch, Epoch(1));
 }

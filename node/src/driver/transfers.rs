@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, OpenTransfer, Page, TransferError, TransferOpened,
@@ -17,7 +17,7 @@ use quorate_store::{Part, SnapshotId, Store};
 
 use super::message::CoordinatorEvent;
 use super::{CallId, CallPurpose, CheckpointStep, Driver, Output, QueuedEvent, Response};
-use crate::core::event::{Event, TransferDone};
+use crate::core::event::Event;
 
 /// The maximum number of concurrent outgoing snapshot transfers.
 const OUTGOING_MAX: usize = 4;
@@ -51,7 +51,6 @@ struct IncomingTransfer {
     number: u64,
     address: String,
     disk_id: DiskId,
-    incarnation: Incarnation,
     /// Zero until the source has opened the transfer.
     session: u64,
     snapshot: EntryId,
@@ -120,13 +119,11 @@ impl Driver {
     pub(super) fn open_for(&mut self, observer: NodeId) -> Result<(u64, Position), TransferError> {
         self.close_for(observer);
         let copying = self.transfers.sessions.values().filter(|it| it.node.is_observer()).count();
-        if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() || self.awaits_new_history()
-        {
+        if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() {
             return Err(TransferError::Busy);
         }
         let position = self.store.as_ref().ok_or(TransferError::Damaged)?.position();
-        let incarnation = self.node.replica().incarnation();
-        Ok((self.open_transfer(OpenTransfer { node: observer, incarnation })?.session, position))
+        Ok((self.open_transfer(OpenTransfer { node: observer })?.session, position))
     }
 
     pub(super) fn page_for(
@@ -166,12 +163,8 @@ impl Driver {
     }
 
     fn open_transfer(&mut self, open: OpenTransfer) -> Result<TransferOpened, TransferError> {
-        let mine = self.node.replica().incarnation();
         if !self.node.is_registered() {
             return Err(TransferError::Refused(ReplicaRefused::NotReady));
-        }
-        if open.incarnation != mine {
-            return Err(TransferError::Refused(ReplicaRefused::OtherIncarnation { mine }));
         }
         if self.transfers.sessions.len() >= OUTGOING_MAX {
             return Err(TransferError::Busy);
@@ -259,16 +252,9 @@ impl Driver {
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
         let disk_id = known.disk_id;
-        let incarnation = order.incarnation;
-        let copying = IncomingTransfer {
-            number,
-            address,
-            disk_id,
-            incarnation,
-            ..IncomingTransfer::default()
-        };
+        let copying = IncomingTransfer { number, address, disk_id, ..IncomingTransfer::default() };
         self.transfers.copying = Some(copying);
-        let open = OpenTransfer { node: self.me(), incarnation };
+        let open = OpenTransfer { node: self.me() };
         self.ask_source(BulkRequest::Open { open }, CallPurpose::Copy(number));
     }
 
@@ -340,17 +326,19 @@ impl Driver {
     /// Handles the end of an incoming transfer. The snapshot is on disk and loaded, or `made` is `None` after a
     /// failure.
     pub(super) fn copy_saved(&mut self, made: Option<(EntryId, Store)>) {
-        let Some(copying) = self.transfers.copying.take() else { return };
+        if self.transfers.copying.take().is_none() {
+            return;
+        }
         let outcome = made.map(|(snapshot, mut store)| {
             store.set_time(self.now);
             self.store = Some(store);
             self.applying = super::apply::Applying::default();
-            TransferDone { snapshot, incarnation: copying.incarnation }
+            snapshot
         });
         self.copy_ended(outcome);
     }
 
-    fn copy_ended(&mut self, outcome: Option<TransferDone>) {
+    fn copy_ended(&mut self, outcome: Option<EntryId>) {
         let done = outcome.is_some();
         self.work.push_back(QueuedEvent::Node(Event::Copied(outcome)));
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Copied { done }));

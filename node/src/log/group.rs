@@ -32,7 +32,6 @@ impl<Batch> LogOp<Batch> {
             Self::Rebase(base) => LogOp::Rebase(base),
             Self::DurableApplied(applied) => LogOp::DurableApplied(applied),
             Self::Mark(lost_data) => LogOp::Mark(lost_data),
-            Self::Incarnation(incarnation) => LogOp::Incarnation(incarnation),
         })
     }
 }

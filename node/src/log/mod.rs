@@ -82,7 +82,7 @@ use std::io;
 
 use bytes::Bytes;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{Incarnation, Index, Revision};
+use quorate_protocol::ids::{Index, Revision};
 use serde::{Deserialize, Serialize};
 
 mod state;
@@ -102,8 +102,6 @@ pub use quorate_protocol::epoch_index;
 /// The log's metadata, as durable as the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// The incarnation of the entries.
-    pub incarnation: Incarnation,
     /// The newest promise (INV-3).
     pub promised: Promise,
     /// The last entry of the newest checkpoint that was recorded here.
@@ -138,9 +136,6 @@ pub enum LogOp<Batch = Bytes> {
     DurableApplied(EntryId),
     /// Sets or clears the lost-data mark.
     Mark(bool),
-    /// Starts a higher incarnation, and changes nothing else. A node that received the incarnation by snapshot transfer
-    /// also writes a `Rebase`. A node that starts the incarnation keeps its entries.
-    Incarnation(Incarnation),
 }
 
 /// The reason why entries cannot be read.

@@ -158,6 +158,12 @@ pub(super) fn recover<F: Files>(
 /// A file with a segment's name, and its header.
 type FoundSegment<File> = (Segment<File>, Result<SegmentHeader, Corruption>);
 
+/// Returns the disk of the segment that starts with these bytes.
+#[cfg(feature = "shell")]
+pub(crate) fn owner_of_segment(start: &[u8]) -> Option<DiskId> {
+    Some(SegmentHeader::decode(start.get(..segment::HEADER_BYTES)?, "").ok()??.disk_id)
+}
+
 fn open_segment<F: Files>(
     files: &F,
     number: u64,

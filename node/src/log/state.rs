@@ -43,13 +43,6 @@ impl LogState {
                 self.check()?;
             }
             LogOp::Mark(lost_data) => self.meta.lost_data = *lost_data,
-            LogOp::Incarnation(incarnation) => {
-                ensure(
-                    *incarnation > self.meta.incarnation,
-                    "a new incarnation must be higher than the old one",
-                )?;
-                self.meta.incarnation = *incarnation;
-            }
         }
         Ok(())
     }
@@ -124,7 +117,7 @@ mod tests {
     use bytes::{Bytes, BytesMut};
     use quorate_protocol::entry::Entry;
     use quorate_protocol::entry_id::Promise;
-    use quorate_protocol::ids::{Epoch, Incarnation, NodeId};
+    use quorate_protocol::ids::{Epoch, NodeId};
 
     use super::*;
 
@@ -174,7 +167,6 @@ mod tests {
                 &[entries, applied.clone(), LogOp::DurableApplied(EntryId::new(1, 1))],
                 "not decrease",
             ),
-            (&[LogOp::Incarnation(Incarnation(0))], "higher than the old"),
             (&[wrong_end], "its last entry"),
             (&[garbage], "consist of valid frames"),
         ];

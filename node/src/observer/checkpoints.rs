@@ -1,9 +1,7 @@
 //! Writes periodic checkpoints of an observer's state. Also fetches a snapshot if the source's log lacks the entries
 //! that the observer needs next.
 //!
-//! A snapshot replaces neither the state nor the checkpoint until it is complete. If the snapshot is from a newer
-//! history, the observer's state may contain acknowledged writes that the cluster has abandoned. The observer therefore
-//! saves its state first, and keeps that checkpoint.
+//! A snapshot replaces neither the state nor the checkpoint until it is complete.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Revision;
@@ -38,8 +36,6 @@ pub(super) struct Checkpoints {
     saved_revision: Revision,
     /// When the last checkpoint finished or failed.
     ended_at: Moment,
-    /// The next checkpoint is due immediately, and the state does not change until it is written.
-    is_wanted: bool,
     /// The reason why the last checkpoint failed, if it did.
     failure: Option<String>,
 }
@@ -54,8 +50,6 @@ enum CheckpointWrite {
 struct IncomingTransfer {
     session: u64,
     snapshot: EntryId,
-    /// The current checkpoint is from an older history, and has not been linked under its second name yet.
-    must_keep: bool,
     /// The number of the next page.
     page: u64,
     progress: TransferProgress,
@@ -77,7 +71,6 @@ impl Checkpoints {
             saved: loaded.applied(),
             saved_revision: loaded.revision(),
             ended_at: now,
-            is_wanted: false,
             failure: None,
         }
     }
@@ -88,10 +81,6 @@ impl Checkpoints {
 
     pub(super) fn is_copying(&self) -> bool {
         matches!(self.writing, Some(CheckpointWrite::Copy(_)))
-    }
-
-    pub(super) fn holds_up_following(&self) -> bool {
-        self.is_wanted || self.is_copying()
     }
 }
 
@@ -118,14 +107,10 @@ impl Driver {
     }
 
     pub(super) fn save_if_due(&mut self) {
-        if self.checkpoints.writing.is_some() {
+        if self.checkpoints.writing.is_some() || !self.has_unsaved_state() {
             return;
         }
-        if !self.has_unsaved_state() {
-            self.checkpoints.is_wanted = false;
-            return;
-        }
-        let Checkpoints { saved, ended_at, is_wanted, failure, .. } = &self.checkpoints;
+        let Checkpoints { saved, ended_at, failure, .. } = &self.checkpoints;
         let mut interval = Millis(self.store.bytes() as u64 / BYTES_PER_MS).max(SAVE_INTERVAL_MIN);
         if self.store.access_changed() > self.checkpoints.saved_revision && failure.is_none() {
             interval = Millis(interval.0 / ACCESS_SAVE_SPEEDUP);
@@ -133,11 +118,7 @@ impl Driver {
         let is_first = *saved == EntryId::ZERO && failure.is_none();
         let has_purged =
             self.store.last_purge().is_some_and(|it| it.index > saved.index) && failure.is_none();
-        let is_due = *is_wanted
-            || has_purged
-            || self.is_stopping
-            || is_first
-            || self.now >= *ended_at + interval;
+        let is_due = has_purged || self.is_stopping || is_first || self.now >= *ended_at + interval;
         if is_due && let Some(snapshot) = self.store.snapshot() {
             self.checkpoints.writing =
                 Some(CheckpointWrite::Own(snapshot, self.store.applied(), self.store.revision()));
@@ -177,7 +158,7 @@ impl Driver {
                 if self.checkpoints.failure.is_none() {
                     tracing::error!(why);
                 }
-                if self.checkpoints.is_wanted || matches!(writing, CheckpointWrite::Copy(_)) {
+                if matches!(writing, CheckpointWrite::Copy(_)) {
                     self.fail(Problem::Permanent(why.clone()));
                 }
                 self.ended(&writing, Some(why));
@@ -190,7 +171,6 @@ impl Driver {
             self.store.close_snapshot(*snapshot);
         }
         let checkpoints = &mut self.checkpoints;
-        checkpoints.is_wanted &= failure.is_none();
         checkpoints.ended_at = self.now;
         checkpoints.failure = failure;
     }
@@ -238,10 +218,6 @@ impl Driver {
     }
 
     fn begin_copy(&mut self, session: u64, theirs: &Position) {
-        let ours = self.store.position();
-        // An empty state has no checkpoint, even if it was up to date.
-        let has_state = self.age().is_some() && ours.applied != EntryId::ZERO;
-        let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
             Some(Problem::Transient("the source node is behind this observer".to_owned()))
         } else if theirs.state_machine_version > self.supported_version {
@@ -249,11 +225,6 @@ impl Driver {
                 theirs.state_machine_version,
                 self.supported_version,
             )))
-        } else if must_keep && self.checkpoints.saved != ours.applied {
-            self.checkpoints.is_wanted = true;
-            Some(Problem::Transient(
-                "the observer is saving its state before it copies a new history".to_owned(),
-            ))
         } else {
             None
         };
@@ -264,16 +235,10 @@ impl Driver {
         if let Some(CheckpointWrite::Own(snapshot, ..)) = self.checkpoints.writing.take() {
             self.store.close_snapshot(snapshot);
         }
-        if must_keep && !theirs.has_more_recoveries_than(&ours) {
-            // A rebuild was repeated. The old view may have a higher epoch, so no check-in would replace it.
-            self.news.view = None;
-            self.out.push(Output::Remember(Box::new(self.news.clone())));
-            self.following.check_in_soon();
-        }
         tracing::info!(snapshot = %theirs.applied, "copying a state: the snapshot transfer has started");
         let snapshot = theirs.applied;
         let progress = TransferProgress::Paging;
-        let copy = IncomingTransfer { session, snapshot, must_keep, page: 0, progress };
+        let copy = IncomingTransfer { session, snapshot, page: 0, progress };
         self.checkpoints.writing = Some(CheckpointWrite::Copy(copy));
         self.step(CheckpointStep::Begin);
     }
@@ -285,9 +250,7 @@ impl Driver {
 
     /// Continues a snapshot transfer after its previous checkpoint step has finished.
     fn continue_copy(&mut self, mut copy: IncomingTransfer) {
-        if std::mem::take(&mut copy.must_keep) {
-            self.step(CheckpointStep::Keep);
-        } else if copy.progress == TransferProgress::HasLastPage {
+        if copy.progress == TransferProgress::HasLastPage {
             copy.progress = TransferProgress::Ending;
             self.step(CheckpointStep::End(copy.snapshot));
             self.close_session();

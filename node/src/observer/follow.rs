@@ -46,8 +46,8 @@ const REJECTED_MAX: Millis = Millis(5_000);
 const LOGGED_MAX: usize = 16;
 
 const OLDER_HISTORY: &str = "the cluster is missing changes that this observer has seen, so the \
-    cluster's disks were probably rolled back; the observer keeps its data. Save it with \
-    `quorate backup --level stale`, then start the observer with an empty directory";
+    cluster's disks were probably rolled back; keep the observer's data, and run `quorate recover` \
+    with `--from` and this observer's address: see docs/runbooks/recover.md";
 
 pub(super) fn unknown_state_machine_version(version: u32, known: u32) -> String {
     format!(
@@ -193,7 +193,7 @@ impl Driver {
             Some(source) => {
                 !source.is_checking_in && now >= following.checked_in_at + following.check_in_after
             }
-            None if following.is_applying || self.checkpoints.holds_up_following() => false,
+            None if following.is_applying || self.checkpoints.is_copying() => false,
             None => {
                 let begin = |address| SourceNode {
                     address,
@@ -317,7 +317,7 @@ impl Driver {
 
     /// Adopts the source's information about the cluster, where it is newer than the observer's.
     fn learn(&mut self, mut news: News) {
-        let epoch = |it: &News| it.view.as_ref().map(|view| (view.incarnation, view.epoch));
+        let epoch = |it: &News| it.view.as_ref().map(|view| view.epoch);
         let theirs = epoch(&news);
         let ours = epoch(&self.news);
         if theirs < ours {
@@ -410,10 +410,8 @@ impl Driver {
                 }
                 Err(problem) => problem,
             },
-            Offer::Differs if !source.has_newer_history_than(&ours) && is_current => {
-                Problem::Permanent(OLDER_HISTORY.to_owned())
-            }
-            Offer::Differs if !source.has_newer_history_than(&ours) => {
+            Offer::Differs if is_current => Problem::Permanent(OLDER_HISTORY.to_owned()),
+            Offer::Differs => {
                 Problem::Transient("the source node has an outdated history".to_owned())
             }
             _ if self.may_copy(&source) => return self.open_transfer(),

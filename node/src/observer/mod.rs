@@ -241,8 +241,6 @@ impl Driver {
             age,
             has_caught_up: age.is_some(),
             is_behind: self.is_behind(),
-            // An observer enters a new history in one step, through a snapshot.
-            awaits_new_history: false,
             part_bytes: self.part_bytes,
             store: Some(&self.store),
             waiting: &mut self.waiting,

@@ -190,7 +190,6 @@ impl Driver {
             cluster: self.cluster(),
             node: Some(self.me),
             disk_id: self.disk_id,
-            incarnation: self.store.incarnation(),
             role: Role::Observer,
             view: self.news.view.clone(),
             position: self.store.applied(),

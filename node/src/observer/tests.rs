@@ -6,7 +6,7 @@
 //! `k`.
 //!
 //! ```text
-//! source ENTRIES... [committed=] [base=] [incarnation=] [cluster=] [coordinator=n1] [raise=1.4] [prefix=] [small-pages=]
+//! source ENTRIES... [committed=] [base=]  [cluster=] [coordinator=n1] [raise=1.4] [prefix=] [small-pages=]
 //!                               a new node with this log; `raise`: that entry raises the state machine version;
 //!                               `prefix`: a prefix for the values, so that equal ids give different fingerprints;
 //!                               `access=1.4`: the entries from there on add roles
@@ -61,7 +61,6 @@ struct Disk {
     is_full: bool,
     news: Option<News>,
     checkpoint: Vec<u8>,
-    kept: Vec<u8>,
     next: Vec<u8>,
     is_copy: bool,
 }
@@ -101,10 +100,6 @@ impl Disk {
             CheckpointStep::Copied(parts) => {
                 self.next.extend_from_slice(&parts);
                 self.is_copy = true;
-            }
-            CheckpointStep::Keep => {
-                self.kept = self.checkpoint.clone();
-                writeln!(printed, "disk: keeps {}", load(&self.kept).applied()).unwrap();
             }
             CheckpointStep::End(at) => {
                 writeln!(printed, "disk: checkpoint {at}").unwrap();
@@ -253,12 +248,8 @@ impl Runner {
 
     fn state(&mut self) -> ScriptResult<()> {
         let checkpoint = load(&self.disk.checkpoint);
-        let kept = load(&self.disk.kept);
         let applied = self.driver.store().applied();
         write!(self.printed, "state {applied}, checkpoint {}", checkpoint.applied())?;
-        if !self.disk.kept.is_empty() {
-            write!(self.printed, ", kept {}", kept.applied())?;
-        }
         let problem = self.driver.following.problem().map(|why| format!("\nproblem: {why}"));
         Ok(writeln!(self.printed, "{}", problem.unwrap_or_default())?)
     }

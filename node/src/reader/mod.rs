@@ -56,8 +56,6 @@ pub(crate) struct Reader<'a> {
     pub(crate) has_caught_up: bool,
     /// The state may be too stale for a watch to wait for its next change.
     pub(crate) is_behind: bool,
-    /// The state has yet to apply the revision jump of `abandon-data` or `rebuild`. Watches are refused until then.
-    pub(crate) awaits_new_history: bool,
     /// The approximate maximum size of the changes in one watch response.
     pub(crate) part_bytes: usize,
     pub(crate) waiting: &'a mut WaitingCalls,

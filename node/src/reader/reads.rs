@@ -174,8 +174,6 @@ impl Reader<'_> {
                 self.refuse_reads(waiting, &Refused::Damaged);
                 continue;
             };
-            // Compare entry ids including their epochs, not just indexes. An observer's state can have a higher index
-            // but belong to an abandoned history.
             if store.applied() < confirmed.applied {
                 self.waiting.reads.confirmed.push((confirmed, waiting));
                 continue;

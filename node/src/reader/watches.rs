@@ -175,9 +175,6 @@ impl Reader<'_> {
     /// Returns the reply to a watch if there is anything new for it, and advances the watch's position.
     fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
         let store = self.store.ok_or(Refused::Damaged)?;
-        if self.awaits_new_history {
-            return Err(Refused::Behind);
-        }
         let wants_any_revision = watcher.wants_any_revision();
         let Watcher { who, watch, checked_at, .. } = watcher;
         let has_waited = checked_at.is_some();
@@ -228,8 +225,7 @@ impl Reader<'_> {
     pub(super) fn wake_watchers(&mut self) {
         let watches = &mut self.waiting.watches;
         if !watches.waiting.is_empty() {
-            let store = self.store.filter(|_| !self.awaits_new_history);
-            let concerned = store.and_then(|store| watches.concerned(store));
+            let concerned = self.store.and_then(|store| watches.concerned(store));
             for call in concerned.unwrap_or_else(|| watches.waiting.keys().copied().collect()) {
                 let watcher = self.waiting.watches.remove(call);
                 self.answer_or_wait(call, watcher);

@@ -59,14 +59,6 @@ pub(super) fn run<D>(
                 writer = None;
                 continue;
             }
-            CheckpointStep::Keep => checkpoint::keep(dir).map(|kept| {
-                tracing::warn!(
-                    ?kept,
-                    "the cluster has started a new history; the last state of the old history was \
-                     kept"
-                );
-                CheckpointReply::More
-            }),
             CheckpointStep::Discard => {
                 if let Err(error) = checkpoint::set_aside(dir) {
                     inbox.put(Input::Failed(Error::Failed(format!(

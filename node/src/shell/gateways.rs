@@ -1,5 +1,6 @@
 //! Publishes the node's status to the gateways of this process, so that they can read it without a call.
 
+use quorate_protocol::rpc::recovery::AppliedRevision;
 use quorate_store::Store;
 use quorate_transport::listen::own_node::{OwnNode, Standing};
 
@@ -8,7 +9,10 @@ use super::clients::Host;
 pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
     let store = host.caught_up_store();
     if let Some(store) = store {
-        own.set_revision(store.revision());
+        own.set_applied(AppliedRevision {
+            epoch: store.applied().epoch,
+            revision: store.revision(),
+        });
     }
     let has_caught_up = store.is_some();
     let is_current = has_caught_up && !host.is_behind();

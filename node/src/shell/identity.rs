@@ -27,13 +27,18 @@ pub fn print(disk_id: DiskId, identity: Option<(ClusterId, NodeId)>) -> String {
     format!("{line} {checksum:08x}\n")
 }
 
+/// Returns whether another release wrote this text.
+pub(super) fn is_of_other_format(text: &str) -> bool {
+    text.split(' ').next().is_some_and(|it| it != FORMAT && it.starts_with("quorate-node-"))
+}
+
 /// Parses the text of the file. An error describes what is wrong with the text.
 pub fn parse(text: &str) -> Result<(DiskId, Option<(ClusterId, NodeId)>), String> {
     let line = text.trim_end_matches('\n');
     let (rest, checksum) = line.rsplit_once(' ').ok_or("it is empty or truncated")?;
     match rest.split(' ').next() {
         Some(FORMAT) => {}
-        Some(other) if other.starts_with("quorate-node-") => {
+        Some(other) if is_of_other_format(text) => {
             return Err(format!(
                 "it has format {other}, but this release supports {FORMAT}; run the release that \
                  wrote it"

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::command::{Command, STATE_MACHINE_VERSION};
-use quorate_protocol::entry::decode_batch;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::recovery::{CHUNK_BYTES, Disk, FileList, StateSummary};
 use quorate_protocol::rpc::source::News;
@@ -18,12 +17,13 @@ use quorate_store::Store;
 use quorate_transport::sync::Mutex;
 
 use super::directory::{DataDirectory, NEWS, NODE, OBSERVER, REVOKED, decode_news};
-use super::identity::parse;
+use super::identity::{is_of_other_format, parse};
 use super::open;
 use crate::checkpoint::{self, Writer};
-use crate::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_DEFAULT};
+use crate::log::disk::SEGMENT_BYTES_DEFAULT;
 use crate::log::error::OpenError;
 use crate::log::files::{Files, LogFile};
+use crate::log::recover::owner_of_segment;
 
 /// The start of the names of the log's files.
 const LOG: &str = "log/";
@@ -79,6 +79,8 @@ pub struct SavedState {
     pub store: Store,
     pub summary: StateSummary,
     pub settings: Option<Settings>,
+    /// Why a file is unusable, if the other files have made up for it.
+    pub damage: Option<String>,
 }
 
 /// Returns the disk of the node or the observer in this directory, or `None` if its identity cannot be read.
@@ -100,13 +102,19 @@ fn disk_of(identity: &str) -> Result<Disk, String> {
 pub fn read(files: Arc<dyn DataFiles>) -> Result<Option<SavedState>, String> {
     let list = files.list().map_err(|error| error.to_string())?;
     let files = Reader(Arc::new(Shared { files, list, last: Mutex::default() }));
-    let Some(identity) = [NODE.file, OBSERVER.file].into_iter().find_map(|it| files.file(it))
-    else {
-        return Ok(None);
+    let identity = [NODE.file, OBSERVER.file].into_iter().find(|it| files.file(it).is_some());
+    let is_node = identity != Some(OBSERVER.file);
+    let text =
+        String::from_utf8_lossy(&files.contents(identity.unwrap_or(NODE.file))?).into_owned();
+    let (disk, identity_damage) = match disk_of(&text) {
+        Ok(disk) => (disk, None),
+        Err(_) if identity.is_none() && files.file(NEWS).is_none() => return Ok(None),
+        Err(why) => {
+            let why = format!("the identity file is unusable: {why}");
+            let disk = files.disk_by_other_files().filter(|_| !is_of_other_format(&text));
+            (disk.ok_or(&why)?, Some(why))
+        }
     };
-    let is_node = identity.name == NODE.file;
-    let disk = disk_of(&io::read_to_string(identity).map_err(|error| error.to_string())?);
-    let disk = disk.map_err(|why| format!("the identity file is unusable: {why}"))?;
     if disk.cluster == ClusterId::default() {
         return Ok(None);
     }
@@ -118,46 +126,22 @@ pub fn read(files: Arc<dyn DataFiles>) -> Result<Option<SavedState>, String> {
         Err(error) => return Err(error.to_string()),
     };
     let committed = store.revision();
-    let is_intact = !is_node || replay(&files, disk.id, &mut store)?;
-    if let Some(why) = damage.filter(|_| !is_intact) {
+    checkpoint::check_version(store.state_machine_version(), STATE_MACHINE_VERSION)?;
+    let is_intact =
+        !is_node || checkpoint::replay(&mut store, files.clone(), disk.id, STATE_MACHINE_VERSION)?;
+    if let Some(why) = damage.clone().filter(|_| !is_intact) {
         return Err(why);
     }
-    let contents = |name| {
-        let mut bytes = Vec::new();
-        let read = files.file(name).map(|mut it| it.read_to_end(&mut bytes)).transpose();
-        read.map(|_| bytes).map_err(|error| error.to_string())
-    };
-    let mut settings = decode_news(&contents(NEWS)?).map(|it| it.settings);
+    let mut settings = decode_news(&files.contents(NEWS)?).map(|it| it.settings);
     // A node saves a revocation at once, and the other settings later.
-    for serial in String::from_utf8_lossy(&contents(REVOKED)?).lines().flat_map(str::parse) {
+    for serial in String::from_utf8_lossy(&files.contents(REVOKED)?).lines().flat_map(str::parse) {
         let revoked = &mut settings.get_or_insert_default().revoked;
         if !revoked.contains(&serial) && revoked.len() < REVOKED_MAX {
             revoked.push(serial);
         }
     }
     let summary = StateSummary { committed, is_intact, ..store.summary(disk.cluster) };
-    Ok(Some(SavedState { store, summary, settings }))
-}
-
-/// Applies the entries that follow the checkpoint. Returns whether the log is intact, and continues the checkpoint.
-fn replay(files: &Reader, disk_id: DiskId, store: &mut Store) -> Result<bool, String> {
-    let options = DiskOptions { begun: true, ..DiskOptions::new(disk_id) };
-    let log = DiskLog::inspect(files.clone(), options).map_err(|error| error.to_string())?;
-    let is_intact = !log.meta().lost_data && store.applied().index >= log.epochs().base().index;
-    while log.epochs().holds(store.applied()) && store.applied() < log.epochs().last() {
-        let batch = log.read(store.applied().index, CHUNK_BYTES).map_err(|it| it.to_string())?;
-        for frame in decode_batch(store.applied(), &batch).map_err(|it| it.to_string())? {
-            if matches!(frame.entry.command, Command::RaiseVersion { to } if to > STATE_MACHINE_VERSION)
-            {
-                return Err("a newer release has written the log; use that release".to_owned());
-            }
-            let mut result = store.apply(frame.entry);
-            while result.is_none() {
-                result = store.apply_more();
-            }
-        }
-    }
-    Ok(is_intact)
+    Ok(Some(SavedState { store, summary, settings, damage: damage.or(identity_damage) }))
 }
 
 /// Creates the directory of a node that has the state in the file `snapshot`, and is a member of the first view.
@@ -206,6 +190,23 @@ struct OpenFile {
 }
 
 impl Reader {
+    /// Reads a small file. A missing one is empty.
+    fn contents(&self, name: &str) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        let read = self.file(name).map(|mut it| it.read_to_end(&mut bytes)).transpose();
+        read.map(|_| bytes).map_err(|error| error.to_string())
+    }
+
+    /// Finds the disk without the identity file. The news name the cluster, and each segment and checkpoint its disk.
+    fn disk_by_other_files(&self) -> Option<Disk> {
+        let cluster = decode_news(&self.contents(NEWS).ok()?)?.cluster;
+        let id = self.0.list.0.iter().find_map(|(name, _)| {
+            let start = self.0.files.read(name, 0).ok()?;
+            owner_of_segment(&start).or_else(|| checkpoint::owner_of(&start))
+        })?;
+        Some(Disk { cluster, id })
+    }
+
     fn file(&self, name: &str) -> Option<OpenFile> {
         let (name, bytes) = self.0.list.0.iter().find(|(known, _)| known == name)?.clone();
         Some(OpenFile { reader: self.clone(), name, bytes, offset: 0 })

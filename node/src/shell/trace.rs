@@ -13,14 +13,12 @@ use bytes::Bytes;
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_coordinator::event::{CallId, Event as CoordinatorEvent};
-use quorate_protocol::entry::Entry;
 use quorate_protocol::entry::{Frame, TokenId, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Change, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
-use quorate_store::Store;
 use quorate_transport::wire::trace_context;
 use tracing::Span;
 
@@ -47,31 +45,19 @@ pub(super) struct Timeline {
     takeover: Option<Span>,
     copy: Option<Span>,
     apply: Option<Span>,
-    has_warned_of_clock: bool,
     /// Collects metrics, whether or not the process is traced.
     pub(super) meter: Meter,
 }
 
 impl Probe for Timeline {
-    fn applies(&mut self, store: &Store, entry: &Entry) {
-        if entry.token.is_some() && !self.has_warned_of_clock && store.needs_jump() {
-            self.has_warned_of_clock = true;
-            tracing::warn!(
-                revision = %store.revision(),
-                "the revision did not jump ahead to the current time after the recovery; check \
-                 the coordinator's clock, or another recovery may reuse revisions"
-            );
-        }
-    }
-
     fn node(&mut self, event: &Event) {
         if let Event::Persisted(ticket) = event {
             self.meter.log_is_written(*ticket);
         }
         if let Event::Copied(outcome) = event {
             self.copy = None;
-            if let Some(done) = outcome {
-                tracing::info!(snapshot = %done.snapshot, "the state is copied: the snapshot transfer has finished");
+            if let Some(snapshot) = outcome {
+                tracing::info!(%snapshot, "the state is copied: the snapshot transfer has finished");
             }
         }
     }

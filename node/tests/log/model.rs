@@ -63,7 +63,6 @@ impl Model {
             LogOp::Rebase(base) => self.restart(*base),
             LogOp::DurableApplied(applied) => self.meta.durable_applied = *applied,
             LogOp::Mark(lost_data) => self.meta.lost_data = *lost_data,
-            LogOp::Incarnation(incarnation) => self.meta.incarnation = *incarnation,
         }
     }
 
@@ -150,7 +149,6 @@ pub(crate) enum Op {
     Applied { back: u8 },
     Mark(bool),
     Rebase { on: u8 },
-    Incarnation,
 }
 
 impl Op {
@@ -173,7 +171,6 @@ impl Op {
                 model.epoch += 1;
                 LogOp::Rebase(EntryId::new(model.epoch, model.last().index.0 + u64::from(*on)))
             }
-            Self::Incarnation => LogOp::Incarnation(model.meta.incarnation.next()),
         };
         model.apply(&op);
         op
@@ -222,7 +219,6 @@ pub(crate) fn ops() -> impl Strategy<Value = Vec<Op>> {
         4 => any::<u8>().prop_map(|back| Op::Applied { back }),
         1 => any::<bool>().prop_map(Op::Mark),
         1 => (0u8..20).prop_map(|on| Op::Rebase { on }),
-        1 => Just(Op::Incarnation),
     ];
     prop::collection::vec(op, 1..4)
 }

@@ -3,7 +3,7 @@
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
-use quorate_protocol::view::{Members, Registration, node_beside};
+use quorate_protocol::view::{Members, Registration, View, node_beside};
 
 use super::Core;
 use super::register::check_address;
@@ -12,21 +12,6 @@ use super::state::State;
 impl Core {
     pub(super) fn admin(&mut self, command: AdminCommand) -> Result<(), RegistryError> {
         match command {
-            AdminCommand::AbandonData { incarnation } => {
-                // If a reply is lost, the command may arrive twice, but it must abandon data only once.
-                if incarnation == self.state.incarnation {
-                    self.change().start_new_incarnation();
-                    self.remove_unneeded();
-                    self.activation = None;
-                    self.election = None;
-                    self.failures = 0;
-                    self.announce();
-                    // A live registered node starts the new incarnation. If there is none, the next node that registers
-                    // does.
-                    self.find_first_coordinator(None);
-                }
-                Ok(())
-            }
             // For these three commands, the `member` module has checked that a majority of the new registry members is
             // reachable.
             AdminCommand::ReplaceServer { old, new } => self.replace_machine(&old, new),
@@ -44,14 +29,6 @@ impl Core {
             AdminCommand::Revoke { serial } => self.revoke(serial),
             AdminCommand::CopySettings(theirs) => self.change_settings(|it| it.copy_from(&theirs)),
             AdminCommand::DrainNode { node, to } => self.drain_node(node, to),
-            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } => {
-                // The command is sent to every server, so it may arrive after the new registry exists.
-                if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
-                    return Ok(());
-                }
-                let why = "this server already has a registry; there is nothing to rebuild";
-                Err(RegistryError::BadCommand { why: why.to_owned() })
-            }
         }
     }
 
@@ -114,7 +91,7 @@ impl Core {
     }
 
     /// Refuses to remove a node that may have data, unless a running node with the cluster's data stays. A silent node is
-    /// no substitute, because it may have lost its disk. Only `abandon-data` gives up data, because it asks first.
+    /// no substitute, because it may have lost its disk. Only `quorate recover` gives up data, because it asks first.
     fn check_data_stays(&self, nodes: &Members) -> Result<(), RegistryError> {
         let State { directory, active, .. } = &self.state;
         let has_disk = |node: &NodeId| {
@@ -124,14 +101,11 @@ impl Core {
         let (leaving, mut staying): (Vec<_>, Vec<_>) =
             directory.keys().copied().filter(has_disk).partition(|node| nodes.contains(*node));
         staying.retain(|node| self.is_in_contact(*node) && !directory[node].lost_data);
-        let is_needed = |node: &NodeId| match active {
-            Some(view) => !staying.iter().any(|other| view.members.contains(*other)),
-            None => {
-                let kept = staying.iter().map(|other| directory[other].floor).max();
-                self.state.awaits_data_of(*node) || Some(directory[node].floor) > kept
-            }
+        // Without a view, nothing was ever written.
+        let is_needed = |view: &View| !staying.iter().any(|other| view.members.contains(*other));
+        let Some(node) = leaving.first().filter(|_| active.as_ref().is_some_and(is_needed)) else {
+            return Ok(());
         };
-        let Some(node) = leaving.into_iter().find(is_needed) else { return Ok(()) };
         let why = format!(
             "{node} may have the only copy of some writes; wait until `quorate status` shows that the \
              cluster is available, and that another machine has caught up"

@@ -47,7 +47,7 @@ pub enum StopReason {
          has left that cluster, run `quorate machine remove` on that cluster"
     )]
     SecondCluster(ClusterId),
-    /// Another process knows an epoch, an incarnation or a node id that this registry never issued. This means that the
+    /// Another process knows an epoch or a node id that this registry never issued. This means that the
     /// registry's state was lost or restored from an old copy. If the server continued, it could issue an epoch or a
     /// node id twice.
     #[error("another process reported {0}: {LOST}")]

@@ -19,17 +19,13 @@ use quorate_protocol::invariant;
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment, Survey};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::{MEMBERS_MAX, Members, Registration, View};
+use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::effect::Effect;
 use super::event::{NotAppointed, Silence, SurveyId};
 use super::state::{Ended, Kind};
 use super::survey::Fitness;
 use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
-
-/// After this many failed appointments, the server stops waiting for the node with the most data, and allows another
-/// node to become the first coordinator.
-const WAIT_FOR_BEST_FAILURES_MAX: u32 = 3;
 
 /// An election counts as stuck after this multiple of `suspect_after`. The cause may then be this server's own network.
 const STUCK_AFTER_SUSPECTS: u64 = 4;
@@ -395,7 +391,7 @@ impl Core {
         let candidates = election.candidates().filter(|node| old.contains(node));
         let winner = election.choose(&candidates, &mut self.rng)?;
         // Include the other nodes however far they lag. The new coordinator brings them up to date.
-        let others = election.answered(|it| matches!(it, Fitness::Fit | Fitness::Outdated));
+        let others = election.answered(|it| it == Fitness::Fit);
         let stays = |node| state.directory.get(&node).is_some_and(|known| !known.removed);
         let others = others.filter(|node| !old.contains(node) && stays(node));
         let live: Members = present.iter().chain(others.iter()).take(MEMBERS_MAX).collect();
@@ -413,60 +409,15 @@ impl Core {
         self.appoint();
     }
 
-    /// Returns the nodes that may hold data after `abandon-data`, and have not shown in this round that they do not.
-    pub(super) fn awaited_survivors(&self, election: &Election) -> Members {
-        let state = &self.state;
-        let has_none = |node| match election.fitness(node) {
-            Some(Fitness::Fit) => election.position(node) == EntryId::ZERO,
-            Some(Fitness::Replaced) => true,
-            _ => state.directory.is_replaced(node),
-        };
-        let nodes = state.directory.keys().copied();
-        nodes.filter(|node| state.awaits_data_of(*node) && !has_none(*node)).collect()
-    }
-
-    /// Returns the log position that the first coordinator must have reached.
-    fn needed_position(&self, election: &Election) -> EntryId {
-        let directory = &self.state.directory;
-        // After a rebuild, the floors show how much data the most up-to-date node has. Wait for a node whose log
-        // reaches the highest floor.
-        let floors = directory.values().map(|known| known.floor);
-        let floors = floors.filter(|floor| *floor != Registration::SOME_DATA);
-        let awaits_survivor = !self.awaited_survivors(election).is_empty();
-        // Wait for the running node with the most data, even if it has not registered since its restart or if its
-        // appointment has failed. Give up on it, and on the entries that only it holds, after several failures.
-        let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
-        let is_running = |(node, survey): &(&NodeId, &Survey)| {
-            let has_same_disk = directory.get(node).is_some_and(|it| it.disk_id == survey.disk_id);
-            has_same_disk
-                && matches!(election.fitness(**node), Some(Fitness::Fit | Fitness::Unready))
-        };
-        let held = election.surveys.iter().filter(is_running).map(|(_, survey)| survey.position);
-        let held = held.filter(|_| waits_for_best);
-        let least = if awaits_survivor { Registration::SOME_DATA } else { EntryId::ZERO };
-        floors.chain(held).fold(least, EntryId::max)
-    }
-
-    /// Appoints the first coordinator when there is no view: the node with the most up-to-date log, with ties going to
-    /// the lowest id. The other nodes that responded become members.
+    /// Appoints the first coordinator of a new cluster: the lowest node that has responded. The others become members.
     fn appoint_first(&mut self) {
-        let Some(most) = self.election.as_ref().map(|it| self.needed_position(it)) else { return };
         let Some(election) = &mut self.election else { return };
-        let directory = &self.state.directory;
         let fit = election.answered(|it| it == Fitness::Fit);
-        let fit = fit.filter(|node| directory.contains_key(&node));
-        let candidates = fit.filter(|node| !election.tried.contains(&node));
-        let first = (candidates.iter())
-            .filter(|node| election.position(*node) >= most)
-            .max_by_key(|node| (election.position(*node), std::cmp::Reverse(*node)));
-        // Exclude nodes that lost data from the followers. Such a node can become the first coordinator of a new
-        // incarnation, but it refuses to follow another node until it has seen an active view.
-        let followers =
-            fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.lost_data));
-        let followers: Members = followers.iter().take(MEMBERS_MAX - 1).collect();
+        let fit = fit.filter(|node| self.state.directory.contains_key(&node));
+        let first = fit.iter().find(|node| !election.tried.contains(node));
+        let followers: Members = fit.iter().take(MEMBERS_MAX - 1).collect();
         let members = first.and_then(|first| self.state.fill(&followers.with(first)));
         let Some((first, members)) = first.zip(members) else {
-            // The only node with enough data may be one that was already tried.
             election.tried.clear();
             return self.ask_again(START_RETRY_INTERVAL);
         };

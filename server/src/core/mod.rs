@@ -7,9 +7,8 @@
 //! ```text
 //!                register if there is no view
 //!   no view ───────────────────────────────────────▶ proposed ──activate──▶ active
-//!      ▲                                                 │                   │  │
-//!      └──────── times out, with no active view ─────────┘                   │  │
-//!      └──────────── the operator abandons the data ─────────────────────────┘  │
+//!      ▲                                                 │                      │
+//!      └──────── times out, with no active view ─────────┘                      │
 //!                                                                               │
 //!   active ──r(n) reports, resign, restart──▶ survey ──r(n) answers──▶ proposed ┤
 //!   active ──propose_members───────────────────────────────────────▶ proposed ──┘
@@ -51,7 +50,7 @@ mod waiting;
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::{Epoch, Incarnation, NodeId, ProcessId};
+use quorate_protocol::ids::{Epoch, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
@@ -287,8 +286,7 @@ impl Core {
         &mut self.state
     }
 
-    /// Stops the server, because another process knows an epoch, an incarnation or a node id that this registry never
-    /// issued.
+    /// Stops the server, because another process knows an epoch or a node id that this registry never issued.
     fn stop(&mut self, heard_of: String) {
         if !self.stopped {
             self.stopped = true;
@@ -304,20 +302,6 @@ impl Core {
         }
         self.stop(format!("epoch {met}, but the newest epoch that this server issued is {newest}"));
         Err(RegistryError::LostState { epoch: met })
-    }
-
-    /// Stops the server if a node's data has an epoch or an incarnation that this registry never issued.
-    fn check_data(&mut self, epoch: Epoch, incarnation: Incarnation) -> Result<(), RegistryError> {
-        self.check_epoch(epoch)?;
-        let newest = self.state.incarnation;
-        if incarnation <= newest {
-            return Ok(());
-        }
-        self.stop(format!(
-            "incarnation {incarnation}, but the newest incarnation that this server knows is \
-             {newest}"
-        ));
-        Err(RegistryError::LostState { epoch })
     }
 
     fn stale(&self, epoch: Epoch) -> RegistryError {

@@ -1,10 +1,10 @@
 //! Proposed views: membership changes, progress, activation, resignations, and the handling of failed proposals.
 
 use quorate_protocol::entry_id::Promise;
-use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, Resignation};
 use quorate_protocol::time::Moment;
-use quorate_protocol::view::{MEMBERS_MAX, Members, Registration, View};
+use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::election::{Cause, Election};
 use super::state::{Ended, Kind};
@@ -161,25 +161,9 @@ impl Core {
     }
 
     /// Withdraws the proposed view, so that it can no longer be activated.
-    ///
-    /// The coordinator of a first view may have begun, even if its appointment seems to have failed: the call may have
-    /// been repeated after a lost response. The next coordinator starts from other data, so it needs a new incarnation.
-    /// Otherwise the two nodes would mistake each other's entries for their own. A new cluster has no data, and keeps its
-    /// incarnation.
-    ///
-    /// A rebuilt registry, which has floors but no view, keeps its incarnation. This is safe because all logs belong to
-    /// that incarnation, and every eligible coordinator holds all committed entries. A new incarnation would needlessly
-    /// force the followers to replace their logs with a snapshot.
     pub(super) fn withdraw(&mut self) {
         self.activation = None;
-        let state = self.change();
-        state.proposed = None;
-        let has_floors =
-            state.directory.values().any(|known| known.floor > Registration::SOME_DATA);
-        let is_new = state.incarnation.0 == 0 && state.newest.epoch.0 < Epoch::SKIPPED_BY_REBUILD;
-        if state.active.is_none() && !has_floors && !is_new {
-            state.incarnation = state.incarnation.next();
-        }
+        self.change().proposed = None;
     }
 
     /// Fails a proposal at its activation deadline, unless an election is already looking for a

@@ -116,7 +116,6 @@ impl Core {
         let members = self.state.members();
         ServerStatus {
             cluster: self.state.cluster,
-            incarnation: self.state.incarnation,
             active: self.state.active.clone(),
             proposed: self.state.proposed.as_ref().map(|it| it.view.clone()),
             reporters: votes.map(|votes| votes.keys().copied().collect()).unwrap_or_default(),

@@ -107,7 +107,7 @@ impl Core {
             return Err(RegistryError::OtherCluster { mine, theirs });
         }
         let epoch = identity.promised.epoch.max(identity.position.epoch);
-        self.check_data(epoch, identity.incarnation)?;
+        self.check_epoch(epoch)?;
         let next = self.state.next_node;
         if node >= next {
             self.stop(format!(
@@ -234,22 +234,9 @@ impl Core {
 
     /// Whether a returning node lost data that it had acknowledged: either the node reports the loss, or its position
     /// is below its floor.
-    ///
-    /// Data from an older incarnation counts as an empty log. Membership alone does not prove data loss, because a
-    /// member may not have received a snapshot yet.
     fn lost_data(&self, node: NodeId, identity: Option<&Identity>) -> bool {
-        // After `abandon-data`, the floor says only that the node may have data. It has acknowledged nothing.
-        let is_awaited = self.state.awaits_data_of(node);
-        let floor = if is_awaited { EntryId::ZERO } else { self.state.directory[&node].floor };
-        let Some(identity) = identity else { return floor > EntryId::ZERO };
-        if identity.incarnation < self.state.incarnation {
-            // Without a view, the node cannot have acknowledged anything.
-            let has_view = self.state.active.is_some();
-            let is_damaged_member = identity.lost_data && self.state.members().contains(node);
-            let may_have_acknowledged = floor > EntryId::ZERO || is_damaged_member;
-            return has_view && may_have_acknowledged;
-        }
-        identity.lost_data || identity.position < floor
+        let floor = self.state.directory[&node].floor;
+        identity.map_or(floor > EntryId::ZERO, |it| it.lost_data || it.position < floor)
     }
 
     /// Handles a known node that has registered again. `must_step_down` means that the node restarted or lost data, so
@@ -265,7 +252,6 @@ impl Core {
         if was_active {
             self.change().ended = Some(Ended::Restarted);
         }
-        // Among the nodes that respond, the one with the most data must start the first view.
         let may_start = |it: &Option<Fitness>| matches!(it, None | Some(Fitness::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
@@ -279,8 +265,7 @@ impl Core {
                 self.retry_survey();
             }
         } else if self.state.proposed.is_none() && (has_machines || is_choosing) {
-            // The first view needs enough of the machines, and the node with the most up-to-date log must coordinate
-            // it.
+            // The first view needs enough of the machines.
             self.find_first_coordinator(None);
         } else if self.state.proposed.is_none() {
             // Without any view, the first node to register starts one.
@@ -302,7 +287,6 @@ impl Core {
             node,
             settings: self.state.settings.clone(),
             nodes: self.state.directory.clone(),
-            incarnation: self.state.incarnation,
             active: self.state.active.clone(),
             newest: self.state.newest,
             lost_data: self.state.has_lost_data(node),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::copies::Copies;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::DiskId;
-use quorate_protocol::ids::{ClusterId, Epoch, Incarnation, NodeId, ProcessId};
+use quorate_protocol::ids::{ClusterId, NodeId, ProcessId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::settings::Settings;
@@ -26,8 +26,6 @@ pub type RegistryMembers = BTreeMap<DiskId, String>;
 pub struct State {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Increases when data is abandoned.
-    pub incarnation: Incarnation,
     /// The addresses of all servers that should be registry members.
     pub servers: BTreeSet<String>,
     /// The current registry members: the disk id and the address of each.
@@ -49,10 +47,6 @@ pub struct State {
     /// The view that waits for activation.
     pub proposed: Option<Proposed>,
 }
-
-/// The number of node ids that a rebuilt registry skips above the highest known id, because the lost registry may have
-/// issued more.
-const NODES_SKIPPED: u32 = 1_000;
 
 /// The reason why a coordinator may not continue. The reason is durable, so that the election happens even if the
 /// server restarts first.
@@ -99,7 +93,6 @@ impl State {
     pub fn new(cluster: ClusterId, settings: Settings) -> Self {
         Self {
             cluster,
-            incarnation: Incarnation(0),
             servers: BTreeSet::new(),
             registry_members: RegistryMembers::new(),
             settings,
@@ -134,7 +127,7 @@ impl State {
             founders.iter().filter_map(|it| it.node.clone()).map(register).collect();
         let members: Members = directory.keys().copied().collect();
         let coordinator = members.iter().next().unwrap_or_default();
-        let view = View { incarnation: Incarnation(0), epoch: first.epoch, coordinator, members };
+        let view = View { epoch: first.epoch, coordinator, members };
         let registry_members = founders.iter().filter_map(|it| it.server.clone());
         Self {
             servers: servers.iter().cloned().collect(),
@@ -159,51 +152,9 @@ impl State {
     ) {
         self.servers = registry_members.values().cloned().collect();
         self.registry_members = registry_members;
-        // A rebuilt registry has its nodes already.
-        if self.directory.is_empty() {
-            for address in with_nodes.iter().filter_map(|server| node_beside(server)) {
-                self.add_node(Registration { address, counted: true, ..Registration::default() });
-            }
+        for address in with_nodes.iter().filter_map(|server| node_beside(server)) {
+            self.add_node(Registration { address, counted: true, ..Registration::default() });
         }
-    }
-
-    /// Returns the state of a registry that is rebuilt from the nodes' data. Only a node with the most up-to-date log
-    /// can become its first coordinator. New epochs and node ids start far above all known values.
-    pub(crate) fn rebuilt(
-        &self,
-        (cluster, incarnation): (ClusterId, Incarnation),
-        epoch: Epoch,
-        nodes: Vec<(NodeId, Registration)>,
-    ) -> Self {
-        let next = nodes.iter().map(|(node, _)| node.0).max().unwrap_or(0);
-        let best = nodes.iter().max_by_key(|(_, known)| known.floor).map(|(node, _)| *node);
-        let epoch = Epoch(epoch.0.saturating_add(Epoch::SKIPPED_BY_REBUILD));
-        let takes_part = |(node, known): (NodeId, Registration)| {
-            (node, Registration { counted: !known.lost_data, ..known })
-        };
-        Self {
-            incarnation,
-            next_node: NodeId(next.saturating_add(NODES_SKIPPED)),
-            newest: Promise { epoch, coordinator: best.unwrap_or_default() },
-            directory: nodes.into_iter().map(takes_part).collect(),
-            ..Self::new(cluster, self.settings.clone())
-        }
-    }
-
-    /// Returns whether this registry was rebuilt from these nodes. A rebuild is recognized by the large gap between the
-    /// registry's epoch and the nodes' `epoch`.
-    pub(super) fn is_rebuilt_from(
-        &self,
-        (cluster, incarnation): (ClusterId, Incarnation),
-        epoch: Epoch,
-        nodes: &[(NodeId, Registration)],
-    ) -> bool {
-        let is_known = |(node, old): &(NodeId, Registration)| {
-            self.directory.get(node).is_some_and(|known| known.disk_id == old.disk_id)
-        };
-        (self.cluster, self.incarnation) == (cluster, incarnation)
-            && self.newest.epoch.0 >= epoch.0.saturating_add(Epoch::SKIPPED_BY_REBUILD)
-            && nodes.iter().all(is_known)
     }
 
     /// Adds a node under the next id.
@@ -266,7 +217,7 @@ impl State {
         let old = self.members();
         let clears = members.filter(|node| self.directory[&node].lost_data && !old.contains(node));
         let epoch = self.newest.epoch.next();
-        let view = View { incarnation: self.incarnation, epoch, coordinator, members };
+        let view = View { epoch, coordinator, members };
         invariant!(epoch > self.newest.epoch, "INV-1: {epoch} is issued once");
         self.newest = view.promise();
         self.proposed = Some(Proposed { view: view.clone(), kind, clears });
@@ -276,27 +227,13 @@ impl State {
     /// Activates the proposed view.
     pub(super) fn activate(&mut self) {
         let proposed = self.proposed.take().expect("the caller saw the proposal");
-        let first = proposed.view.coordinator;
         invariant!(
             proposed.view.promise() == self.newest,
             "INV-8: only the newest view is activated"
         );
-        invariant!(
-            proposed.view.incarnation == self.incarnation,
-            "INV-8: a view of an abandoned incarnation is activated"
-        );
         self.directory.activate(&proposed.view.members, &proposed.clears);
         self.active = Some(proposed.view);
         self.ended = None;
-        if proposed.kind == Kind::First {
-            // The cluster continues with this node's data. The data of the other nodes no longer counts.
-            for (id, node) in self.directory.iter_mut() {
-                node.lost_data = false;
-                if *id != first || node.floor == Registration::SOME_DATA {
-                    node.floor = EntryId::ZERO;
-                }
-            }
-        }
     }
 
     /// Marks a node that lost data that it had acknowledged. Also resets its floor, so that the node is not marked
@@ -309,31 +246,6 @@ impl State {
         }
         if let Some(proposed) = &mut self.proposed {
             proposed.clears = proposed.clears.without(node);
-        }
-    }
-
-    /// Whether the data was abandoned, and an empty node must not start the new history because `node` may return.
-    pub(super) fn awaits_data_of(&self, node: NodeId) -> bool {
-        let floor = self.directory.get(&node).map(|known| known.floor);
-        floor == Some(Registration::SOME_DATA)
-    }
-
-    /// Abandons the data: starts a new incarnation without views and marks. Only the nodes that take part in the new
-    /// incarnation will count towards the cluster size.
-    ///
-    /// The new history may lack any part of the old one, but it starts empty only if no node may have data. If the
-    /// operator abandons the data again while the server waits for such nodes, the server stops waiting.
-    pub(crate) fn start_new_incarnation(&mut self) {
-        let is_repeated = self.directory.keys().any(|node| self.awaits_data_of(*node));
-        self.incarnation = self.incarnation.next();
-        self.active = None;
-        self.ended = None;
-        self.proposed = None;
-        for node in self.directory.values_mut() {
-            let is_given_up = is_repeated || node.is_expected();
-            node.floor = if is_given_up { EntryId::ZERO } else { Registration::SOME_DATA };
-            node.lost_data = false;
-            node.counted = false;
         }
     }
 }

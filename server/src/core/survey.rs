@@ -15,9 +15,6 @@ pub(super) enum Fitness {
     Leaving,
     /// The node lost data that it had acknowledged, so it counts towards no quorum.
     LostData,
-    /// The node's data is from an older incarnation. It counts as a node with an empty log, but cannot become the
-    /// coordinator.
-    Outdated,
     /// The node's process has not registered.
     Unready,
     /// A process with another disk responds at the node's address, so the node is gone.
@@ -29,7 +26,7 @@ pub(super) enum Fitness {
 impl Fitness {
     /// Whether the node, if it is a member, counts towards the takeover quorum.
     pub(super) fn counts(self) -> bool {
-        matches!(self, Self::Fit | Self::Leaving | Self::Outdated)
+        matches!(self, Self::Fit | Self::Leaving)
     }
 }
 
@@ -60,16 +57,7 @@ impl Core {
             return Some(Fitness::Unready);
         }
         let epoch = survey.promised.epoch.max(survey.position.epoch);
-        self.check_data(epoch, survey.incarnation).ok()?;
-        if survey.incarnation < self.state.incarnation {
-            return Some(match &self.state.active {
-                _ if survey.leaving => Fitness::Unready,
-                // Without a view, any node may start one, even with data of an older incarnation.
-                None => Fitness::Fit,
-                Some(_) if lost_data || survey.lost_data => Fitness::LostData,
-                Some(_) => Fitness::Outdated,
-            });
-        }
+        self.check_epoch(epoch).ok()?;
         // Do not compare the node's position with its floor here. The coordinator may have reported a higher floor
         // after the node responded, so a lower position does not prove data loss. That check happens when a restarted
         // node registers.

@@ -7,10 +7,8 @@
 //! ```text
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
 //! founded SERVER…               a new registry whose servers have nodes beside them
-//! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes with these log positions
-//!         [marked=n1,n2]        these nodes have applied their logs, but report that they lost data
 //! servers SERVER…               the addresses of the registry members change
-//! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1 incarnation=inc0 cluster=7
+//! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1  cluster=7
 //!                             marked=] [process=9] [certificate=1] [gone=]
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]
 //! propose EPOCH NODE MEMBER…
@@ -18,9 +16,9 @@
 //! live EPOCH NODE [shard=2] [n1=1.5 …]
 //! set NAME VALUE                revoke CERTIFICATE
 //! remove NODE…                  replace SERVER SERVER
-//! drain NODE [to=n2]            abandon [incarnation=inc0]
+//! drain NODE [to=n2]            
 //! nodes, coordinator, settings, status, check-in NODE
-//! answer NODE… [position=1.2 promised=e1/n1 incarnation=inc0 marked= leaving= unregistered=
+//! answer NODE… [position=1.2 promised=e1/n1 marked= leaving= unregistered=
 //!               disk=z survey=3]
 //! no_listener NODE…             the address refuses connections
 //! timeout NODE…                 no answer in time
@@ -39,12 +37,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden_scripts::{Args, ScriptResult, members, parse, promise, run_all};
+use quorate_golden_scripts::{Args, ScriptResult, parse, promise, run_all};
 use quorate_protocol::access::Serial;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId, ShardId};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId, ProcessId, ShardId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
-use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{
     AdminCommand, Identity, Live, Proposal, RegisterRequest, RegistryError, RegistryRequest,
     RegistryResponse, Report, Resignation, SettingChange,
@@ -201,34 +198,9 @@ impl Runner {
         Ok(format!("active {}", show(self.core.state().active.as_ref())))
     }
 
-    fn rebuilt(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
-        let marked = args.key_as("marked", members)?.unwrap_or_default();
-        let status = |(node, position): (NodeId, EntryId)| {
-            let status = NodeStatus {
-                cluster: Some(CLUSTER),
-                node: Some(node),
-                disk_id: DiskId(u128::from(node.0)),
-                promised: Promise { epoch: Epoch(1), coordinator: NodeId(1) },
-                position,
-                applied: position,
-                lost_data: marked.contains(node),
-                ..NodeStatus::default()
-            };
-            (format!("{node}:1"), status)
-        };
-        let statuses: Vec<_> = positions(args)?.into_iter().map(status).collect();
-        let command = crate::rebuild::command(CLUSTER, &statuses);
-        let AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } = command else {
-            return Err("the command is not a rebuild".into());
-        };
-        self.durable = self.durable.rebuilt((cluster, incarnation), epoch, nodes);
-        Ok(self.restart())
-    }
-
     fn answer(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let position = args.key("position")?;
         let promised = args.key_as("promised", promise)?.unwrap_or_default();
-        let incarnation = args.key("incarnation")?.unwrap_or(self.core.state().incarnation);
         let lost_data = args.flag("marked");
         let leaving = args.flag("leaving");
         let unregistered = args.flag("unregistered");
@@ -237,11 +209,10 @@ impl Runner {
         let mut output = String::new();
         for node in args.rest::<NodeId, Vec<_>>()? {
             let known = self.core.state().directory.get(&node);
-            let floor = known.map(|it| it.floor).filter(|it| *it != Registration::SOME_DATA);
+            let floor = known.map(|it| it.floor);
             let survey = Survey {
                 node: (!unregistered).then_some(node),
                 disk_id: disk_id.or(known.map(|known| known.disk_id)).unwrap_or_default(),
-                incarnation,
                 promised,
                 position: position.or(floor).unwrap_or_default(),
                 lost_data,
@@ -285,8 +256,7 @@ impl Runner {
     fn state(&self) -> String {
         let state = self.core.state();
         let mut text = format!(
-            "{} next {} newest {}\nactive {} proposed {} ended {}\n",
-            state.incarnation,
+            "next {} newest {}\nactive {} proposed {} ended {}\n",
             state.next_node,
             state.newest,
             show(state.active.as_ref()),
@@ -378,12 +348,6 @@ impl Runner {
             "accept" => self.step(Event::AppointAnswer(args.take()?, Ok(()))),
             "refuse" => self.step(Event::AppointAnswer(args.take()?, Err(not_appointed(args)?))),
             "wait" => self.wait(Millis(args.take()?)),
-            "abandon" => {
-                let incarnation = args.key("incarnation")?.unwrap_or(self.core.state().incarnation);
-                self.call(RegistryRequest::Admin {
-                    command: AdminCommand::AbandonData { incarnation },
-                })
-            }
             "hold" => {
                 self.hold = true;
                 String::new()
@@ -399,7 +363,6 @@ impl Runner {
                 self.durable.found(RegistryMembers::new(), &servers);
                 self.restart()
             }
-            "rebuilt" => self.rebuilt(args)?,
             "servers" => self.step(Event::RegistryMembers(args.rest()?, RegistryMembers::new())),
             "activity" => format!(
                 "electing {}, at rest {}, reaches too few nodes {}",
@@ -457,7 +420,6 @@ fn registering(args: &mut Args<'_>, process: ProcessId) -> ScriptResult<Register
         Some(node) => Some(Identity {
             node,
             cluster: args.key::<u128>("cluster")?.map_or(CLUSTER, ClusterId),
-            incarnation: args.key("incarnation")?.unwrap_or(Incarnation(0)),
             promised: args.key_as("promised", promise)?.unwrap_or_default(),
             position: args.key("position")?.unwrap_or_default(),
             lost_data: args.flag("marked"),
@@ -497,9 +459,6 @@ fn ended(state: &State) -> String {
 /// The relevant changes from one snapshot to the next.
 fn difference(before: &State, after: &State) -> String {
     let mut text = String::new();
-    if before.incarnation != after.incarnation {
-        write!(text, " incarnation {}", after.incarnation).unwrap();
-    }
     if before.active != after.active {
         write!(text, " active {}", show(after.active.as_ref())).unwrap();
     }
@@ -547,10 +506,7 @@ fn describe(answer: &RegistryResponse) -> String {
             let lost_data = if it.lost_data { " marked" } else { "" };
             let active = show(it.active.as_ref());
             let nodes = it.nodes.len();
-            format!(
-                "{}{lost_data} of {nodes}, {} active {active} newest {}",
-                it.node, it.incarnation, it.newest
-            )
+            format!("{}{lost_data} of {nodes}, active {active} newest {}", it.node, it.newest)
         }),
         Answer::Nodes(nodes) => {
             let nodes: Vec<_> = nodes.iter().map(|(id, it)| (*id, it.address.clone())).collect();

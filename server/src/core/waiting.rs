@@ -1,8 +1,8 @@
 //! Describes what the server is waiting for, for `status`.
 
-use quorate_protocol::ids::{Incarnation, NodeId};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::time::Millis;
-use quorate_protocol::view::{Members, Registration, View};
+use quorate_protocol::view::{Members, View};
 
 use super::Core;
 use super::election::{Cause, Election};
@@ -53,28 +53,9 @@ impl Core {
         let members = self.state.members();
         let copies = self.state.copies().needed(&members);
         if election.cause == Cause::Start {
-            let survivors = self.awaited_survivors(election);
-            if !survivors.is_empty() {
-                return format!(
-                    "a node with data to start a new history: {answers}; start or restart {}; if that is \
-                     impossible, {RECOVER}",
-                    some_of(1, &survivors)
-                );
-            }
-            let best = self.best_after_rebuild();
-            let is_fit = |node| election.answers.get(&node) == Some(&Some(Fitness::Fit));
-            if !best.is_empty() && !best.iter().any(is_fit) {
-                return format!(
-                    "the node with the most data: {answers}; start or restart {}; if that is \
-                     impossible, {RECOVER}",
-                    some_of(1, &best)
-                );
-            }
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
-            let is_new = self.state.incarnation == Incarnation::default();
-            let what = if is_new { "form the cluster" } else { "start a new history" };
-            return format!("{who} to {what}: {answers}");
+            return format!("{who} to form the cluster: {answers}");
         }
         let needed = members.takeover_quorum();
         let in_all = if copies > needed {
@@ -98,14 +79,6 @@ impl Core {
         let way_out = if has_enough { String::new() } else { self.way_out(&machines, is_there) };
         let voters = some_of(needed, &members);
         format!("an election, which needs responses from {voters}{in_all}: {answers}{way_out}")
-    }
-
-    /// Returns the nodes that had the most data when the registry was rebuilt. One of them must start the first view.
-    fn best_after_rebuild(&self) -> Members {
-        let directory = &self.state.directory;
-        let floors = directory.values().map(|known| known.floor);
-        let highest = floors.max().filter(|floor| *floor > Registration::SOME_DATA);
-        directory.keys().copied().filter(|node| Some(directory[node].floor) == highest).collect()
     }
 
     /// Describes which members must return, if too few members of the active view are in contact.
@@ -195,7 +168,6 @@ fn describe(fitness: Option<Fitness>) -> String {
         Some(Fitness::Fit) => "answers".to_owned(),
         Some(Fitness::Leaving) => "is stopping".to_owned(),
         Some(Fitness::LostData) => "lost acknowledged data".to_owned(),
-        Some(Fitness::Outdated) => "has data of an older incarnation".to_owned(),
         Some(Fitness::Unready) => "is not ready".to_owned(),
         Some(Fitness::Replaced) => "was replaced by a node with another disk".to_owned(),
         Some(Fitness::Silent(silence)) => silence.to_string(),

@@ -225,7 +225,7 @@ impl RegistryMember {
                     lead.unconfirmed.push((after, Effect::Reply(call, answer), Some(refusal)));
                 }
                 // Stop only after a majority confirms that this server is still the leader. Otherwise, a newer leader
-                // may have issued the unknown epoch, incarnation or node id.
+                // may have issued the unknown epoch or node id.
                 CoreEffect::Stop(why) => lead.unconfirmed.push((last_ask, Effect::Stop(why), None)),
                 other => self.immediate.push(Effect::Core(other)),
             }

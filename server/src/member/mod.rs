@@ -39,9 +39,7 @@ mod status;
 use std::collections::BTreeMap;
 
 use quorate_protocol::ids::{ClusterId, DiskId};
-use quorate_protocol::rpc::registry::{
-    AdminCommand, Refusal, RegistryError, RegistryRequest, RegistryResponse,
-};
+use quorate_protocol::rpc::registry::{Refusal, RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
@@ -362,19 +360,6 @@ impl RegistryMember {
             let answer = Box::new(self.answer_as_known(request));
             return self.immediate.push(Effect::Reply(call, answer));
         };
-        if self.start.record.accepted.is_none()
-            && let RegistryRequest::Admin {
-                command: AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked },
-            } = request
-        {
-            self.start.new = self.start.new.rebuilt((cluster, incarnation), epoch, nodes);
-            self.start.new.settings.revoked = revoked;
-            self.start.node_cluster = None;
-            // All servers must be asked again for their disk ids.
-            self.peers.clear();
-            let answer = Box::new(RegistryResponse::Admin(Ok(())));
-            return self.immediate.push(Effect::Reply(call, answer));
-        }
         if let (RegistryRequest::Admin { command }, Role::Leader(lead)) = (&request, &self.role)
             && joining::changes_registry_members(command)
         {

@@ -12,9 +12,8 @@ mod waiting_for;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::{Epoch, Incarnation, NodeId, ProcessId};
-use quorate_protocol::rpc::registry::{RegisterRequest, SettingChange};
-use quorate_protocol::view::Registration;
+use quorate_protocol::ids::ProcessId;
+use quorate_protocol::rpc::registry::{AdminCommand, RegisterRequest, SettingChange};
 
 use super::*;
 
@@ -180,29 +179,6 @@ fn a_registry_is_founded_only_if_all_servers_are_there() {
     world.away.clear();
     world.wait(LONG);
     assert_eq!(world.named(), [1, 2, 3]);
-}
-
-#[test]
-fn a_repeated_rebuild_is_done_already() {
-    let mut world = World::new(3);
-    let rebuild = |epoch| {
-        let cluster = ClusterId(7);
-        let incarnation = Incarnation(0);
-        let epoch = Epoch(epoch);
-        let nodes = vec![(NodeId(1), Registration::default())];
-        let command =
-            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked: Vec::new() };
-        RegistryRequest::Admin { command }
-    };
-    let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));
-    assert!(is_done(world.call(1, rebuild(5))));
-    // Wait only briefly. No node responds in this test, so after a longer wait the leader would step aside.
-    world.wait(Millis(1_000));
-    let [leader] = world.leaders()[..] else { panic!("one leads") };
-    assert!(is_done(world.call(leader, rebuild(5))));
-    // A higher epoch means that the nodes have since followed the rebuilt registry, so this command is not a
-    // repetition.
-    assert!(!is_done(world.call(leader, rebuild(1 << 21))));
 }
 
 #[test]

@@ -10,10 +10,11 @@ use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision};
 use quorate_protocol::jump::{self, Jump};
 use quorate_protocol::lineage::{Kinship, Lineage, Predecessor};
 use quorate_protocol::rpc::recovery::{
-    Founder, Founding, MachineSurvey, RegistrySummary, StateSummary,
+    Founder, Founding, MachineSurvey, RegistrySummary, Retired, StateSummary,
 };
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::settings::{REVOKED_MAX, Settings};
+use quorate_protocol::shard::ShardIdentity;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::{NODES_MAX, Registration, node_beside};
 
@@ -129,6 +130,10 @@ impl Findings {
         own.chain(named).cloned().collect()
     }
 
+    fn retired(&self) -> impl Iterator<Item = &Retired> {
+        self.machines.iter().flat_map(|it| &it.retired)
+    }
+
     fn registries(&self) -> impl Iterator<Item = &RegistrySummary> {
         self.machines.iter().filter_map(|it| it.registry.as_ref())
     }
@@ -188,28 +193,34 @@ impl Findings {
             && self.sources.iter().all(|other| kept.lacks(other).is_none())
     }
 
-    /// Returns every copy of any settings, with its cluster if that is known.
+    /// Returns every copy of any settings, with its cluster.
     fn all_settings(&self) -> impl Iterator<Item = (ClusterId, &Settings)> {
         let of_sources = self
             .sources
             .iter()
             .filter_map(|it| Some((it.state.end.cluster, it.settings.as_ref()?)));
-        let retired =
-            self.machines.iter().flat_map(|it| &it.retired).filter_map(|it| it.settings.as_ref());
-        let retired = retired.map(|settings| (ClusterId::default(), settings));
+        let retired = self.retired().filter_map(|it| Some((it.cluster, it.settings.as_ref()?)));
         self.registries().map(|it| (it.cluster, &it.settings)).chain(of_sources).chain(retired)
     }
 
-    /// Returns whether the machines have ever belonged to a shard.
+    /// Returns whether the machines belong to a shard, or did so before an interrupted recovery.
     #[must_use]
     pub fn is_of_shard(&self) -> bool {
         let is_live = |cluster| self.machines.iter().any(|it| it.disk.cluster == cluster);
-        self.all_settings().any(|(cluster, it)| it.shard.is_some() && is_live(cluster))
+        let is_waiting = self.machines.iter().all(|it| it.disk.cluster == ClusterId::default());
+        self.all_settings()
+            .any(|(cluster, it)| it.shard.is_some() && (is_waiting || is_live(cluster)))
     }
 
-    /// Returns the settings of the new cluster. `named` are the addresses that the operator has named.
+    /// Returns the settings of the new cluster. `shard` is the identity in the kept state, and `named` are the addresses
+    /// that the operator has named.
     #[must_use]
-    pub fn settings(&self, kept: Option<&Source>, named: &[String]) -> Settings {
+    pub fn settings(
+        &self,
+        kept: Option<&Source>,
+        shard: Option<ShardIdentity>,
+        named: &[String],
+    ) -> Settings {
         let is_wanted = |cluster| match kept {
             Some(kept) => cluster == kept.state.end.cluster && cluster != ClusterId::default(),
             None => true,
@@ -222,6 +233,7 @@ impl Findings {
         let revoked: BTreeSet<_> =
             self.all_settings().flat_map(|(_, it)| &it.revoked).copied().collect();
         settings.revoked = revoked.into_iter().take(REVOKED_MAX).collect();
+        settings.shard = shard.or(settings.shard);
         settings.version += 1;
         settings.lineage = self.lineage(kept, &settings.lineage, named);
         settings
@@ -240,11 +252,12 @@ impl Findings {
             .iter()
             .map(|it| it.disk.cluster)
             .chain(self.registries().map(|it| it.cluster));
-        let retired = self.machines.iter().flat_map(|it| &it.retired).filter_map(|it| it.state);
-        let read = retired.chain(self.sources.iter().map(|it| it.state));
+        let read = self
+            .retired()
+            .map(|it| it.cluster)
+            .chain(self.sources.iter().map(|it| it.state.end.cluster));
         let earlier = self.all_settings().flat_map(|(_, it)| &it.lineage.predecessors);
-        for cluster in live.chain(read.map(|it| it.end.cluster)).chain(earlier.map(|it| it.cluster))
-        {
+        for cluster in live.chain(read).chain(earlier.map(|it| it.cluster)) {
             lineage.add(Predecessor { cluster, ..Predecessor::default() });
         }
         lineage.machines = self.addresses(named).into_iter().take(NODES_MAX).collect();
@@ -257,7 +270,7 @@ impl Findings {
     pub fn start(&self, now: Timestamp) -> (Jump, EntryId) {
         let ends = || self.sources.iter().map(|it| it.state.end);
         let known = ends().flat_map(|end| [end.revision.0, end.entry.index.0]);
-        let applied = self.machines.iter().map(|it| it.applied.0);
+        let applied = self.machines.iter().map(|it| it.applied.revision.0);
         let jump = jump::past(Revision(known.chain(applied).max().unwrap_or(1)), now);
         let epochs = ends().map(|end| end.entry.epoch).chain(self.registries().map(|it| it.newest));
         let epoch = epochs.max().unwrap_or(Epoch(0)).next();

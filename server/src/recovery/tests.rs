@@ -1,6 +1,7 @@
 //! Tests of the choice of a source, and of the predecessors.
 
 use quorate_protocol::lineage::SavedPosition;
+use quorate_protocol::rpc::recovery::AppliedRevision;
 
 use super::*;
 
@@ -22,7 +23,7 @@ fn source(cluster: u128, revision: u64, (epoch, index): (u64, u64), last_write: 
 
 fn successor_of(old: &Source, cluster: u128) -> Source {
     let findings = Findings { sources: vec![old.clone()], ..Findings::default() };
-    let settings = Some(findings.settings(Some(old), &[]));
+    let settings = Some(findings.settings(Some(old), None, &[]));
     Source { settings, ..source(cluster, 5_000, (9, 5_000), 100) }
 }
 
@@ -52,7 +53,7 @@ fn a_displaced_cluster_is_a_predecessor_of_which_nothing_is_kept() {
     let mut machine = MachineSurvey::default();
     machine.disk.cluster = ClusterId(2);
     let findings = Findings { machines: vec![machine], sources: vec![intact.clone(), displaced] };
-    let lineage = findings.settings(Some(&intact), &[]).lineage;
+    let lineage = findings.settings(Some(&intact), None, &[]).lineage;
     let kept: Vec<_> =
         lineage.predecessors.iter().map(|it| (it.cluster.0, it.revision.0)).collect();
     assert_eq!(kept, [(1, 50), (2, 0)]);
@@ -72,7 +73,7 @@ fn every_listed_machine_must_be_named_and_only_named_machines_retire() {
     let findings = Findings { machines: vec![machine], sources: Vec::new() };
     let named = [a.clone(), "an alias of c".to_owned()];
     assert_eq!(findings.check(&named, &[]), Err(Obstacle::NotNamed(vec![b.clone()])));
-    assert!(!findings.settings(None, &named).lineage.machines.contains(&b));
+    assert!(!findings.settings(None, None, &named).lineage.machines.contains(&b));
     assert_eq!(findings.check(&[a, b], &[]), Ok(()));
 }
 
@@ -92,4 +93,27 @@ fn a_silent_node_must_be_named_unless_its_machine_is() {
     let findings = Findings { machines: vec![machine], sources: Vec::new() };
     let missing = Obstacle::NotNamed(vec!["c:1".to_owned()]);
     assert_eq!(findings.check(&["b:7".to_owned()], &[]), Err(missing));
+}
+
+#[test]
+fn a_log_of_an_earlier_epoch_does_not_hold_what_the_node_has_applied() {
+    let saved = StateSummary { committed: Revision(3), ..source(1, 10, (2, 12), 10).state };
+    let committed = |epoch, revision| {
+        saved
+            .knowing(AppliedRevision { epoch: Epoch(epoch), revision: Revision(revision) })
+            .committed
+            .0
+    };
+    assert_eq!(
+        [committed(1, 5), committed(2, 8), committed(2, 11), committed(3, 8)],
+        [5, 8, 10, 3]
+    );
+}
+
+#[test]
+fn a_cluster_that_only_a_retired_server_knows_is_a_predecessor() {
+    let retired = vec![Retired { cluster: ClusterId(4), ..Retired::default() }];
+    let machines = vec![MachineSurvey { retired, ..MachineSurvey::default() }];
+    let findings = Findings { machines, sources: Vec::new() };
+    assert!(findings.settings(None, None, &[]).lineage.succeeds(ClusterId(4)));
 }

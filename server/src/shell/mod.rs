@@ -508,9 +508,6 @@ impl Shell {
             (_, Logged::Follows) => {
                 info!("this server no longer leads the registry");
             }
-            (Logged::Leads(_), Logged::LeadsWithoutView) => {
-                warn!("no view: the operator ran abandon-data");
-            }
             _ => {}
         }
         if let Some(view) = active {

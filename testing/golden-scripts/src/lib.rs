@@ -17,7 +17,7 @@ use std::str::FromStr;
 
 use goldenscript::{ArgumentConsumer, Command, Runner};
 use quorate_protocol::entry_id::Promise;
-use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 
 /// The result of a script command. An error describes a mistake in the script.
@@ -181,9 +181,9 @@ pub fn promise(text: &str) -> ScriptResult<Promise> {
 
 /// Builds a view from a promise and its members.
 #[must_use]
-pub fn view(incarnation: Incarnation, promise: Promise, members: Members) -> View {
+pub fn view(promise: Promise, members: Members) -> View {
     let Promise { epoch, coordinator } = promise;
-    View { incarnation, epoch, coordinator, members }
+    View { epoch, coordinator, members }
 }
 
 /// Returns the node directory that scripts assume: `n2` listens at `host2` and has disk id 2, and so on.

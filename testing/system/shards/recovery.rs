@@ -2,10 +2,12 @@
 
 use std::process::{Command, Output};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_client::Error;
 use quorate_client::router::command::{Attempt, Get, Range, ShardCommand, Txn};
 use quorate_client::router::{ChangeOptions, EntryId, Listing, ReadOptions, ShardId};
 use quorate_harness::{stderr, stdout, succeeds, wait_until};
+use quorate_protocol::access::SystemKey;
 use quorate_protocol::ids::AttemptId;
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -341,11 +343,8 @@ fn the_first_shard_is_replaced() {
     expect(&run_at(&cluster, 2, &replace), 3, "still running");
     cluster.fleet_mut(1).kill(0);
     expect(&run_at(&cluster, 2, "backup part.jsonl --partial"), 7, "PARTIAL");
-    assert!(
-        std::fs::read_to_string(cluster.dir().join("part.jsonl"))
-            .unwrap()
-            .contains(r#"{"system":"#)
-    );
+    let role = BASE64_STANDARD.encode(SystemKey::Role("app".parse().unwrap()).key().as_bytes());
+    assert!(std::fs::read_to_string(cluster.dir().join("part.jsonl")).unwrap().contains(&role));
     expect(&run_at(&cluster, 2, &replace), 0, "quorate shard resume 1");
     expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "shard 1 now owns");
     expect(&run_at(&cluster, 2, "import all.jsonl --shard 1"), 0, "imported 1 key");

@@ -15,18 +15,21 @@ use std::time::{Duration, Instant};
 
 use quorate_admin::import::wrong_clock;
 use quorate_cli_common::address::server_address;
+use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{confirm, print_data, print_message};
+use quorate_cli_common::output::{confirm, json_line, print_data, print_message};
 use quorate_client::ErrorKind;
 use quorate_protocol::metrics::now_ms;
-use quorate_protocol::shard::{ADDRESSES_MAX, Site};
+use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_server::recovery::founding;
 use quorate_store::Store;
+use serde_json::json;
 
 use self::machines::Machines;
+use self::plan::RecoveryJson;
 use self::survey::Survey;
 use crate::args::Recover;
 use crate::sources::RETIRED;
@@ -45,18 +48,19 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     let machines =
         Machines::survey(&named, &target.credentials, Instant::now() + args.operator.timeout)
             .await?;
+    let format = args.output.format();
     if args.delete_retired {
-        return delete_retired(&machines, args.yes).await;
+        return delete_retired(&machines, args.yes, format).await;
     }
     let mut survey = Survey::take(&machines, args.from.as_deref()).await?;
-    print_data(plan::sources(&survey.findings, &machines))?;
+    show(format, &plan::sources(&survey.findings, &machines))?;
     survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
     let mut kept = survey.choose()?;
     let mut store = survey.load(kept).await?;
-    print_data(plan::describe(&survey.findings, kept, &store, &machines))?;
+    show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
     if args.dry_run {
         print_message("this was a dry run, so nothing was changed");
-        return Ok(Code::Done);
+        return finish(format, &RecoveryJson::of(&survey.findings, kept, &machines, None));
     }
     confirm(args.yes, "Recover?")?;
 
@@ -65,21 +69,40 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     now.check_resources(store.bytes() as u64)?;
     survey.findings.machines = now.surveys();
     survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
-    let planned = kept.map(|index| survey.findings.sources[index].state.end);
+    let (planned, planned_ends) = (kept, survey.ends());
     let waiting = now.retire().await.map_err(|it| it.hint(RUN_AGAIN))?;
     survey.note_retired(&now, &waiting);
     kept = survey.choose()?;
-    if kept.map(|index| survey.findings.sources[index].state.end) != planned {
+    let ends = survey.ends();
+    if kept != planned || ends != planned_ends {
         print_message("The data has changed since the plan.");
-        drop(store);
-        store = survey.load(kept).await?;
-        print_data(plan::describe(&survey.findings, kept, &store, &machines))?;
+        if kept != planned || kept.is_some_and(|index| ends[index] != planned_ends[index]) {
+            drop(store);
+            store = survey.load(kept).await?;
+        }
+        show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
         confirm(args.yes, "Continue?")
             .map_err(|_| Failure::usage("the machines are waiting").hint(RUN_AGAIN))?;
     }
-    found(&target, &survey, (kept, store), (&waiting, &named))
-        .await
-        .map_err(|it| it.hint(RUN_AGAIN))
+    let founded = found(&target, &survey, (kept, store), (&waiting, &named)).await;
+    let founding = founded.map_err(|it| it.hint(RUN_AGAIN))?;
+    finish(format, &RecoveryJson::of(&survey.findings, kept, &machines, Some(&founding)))
+}
+
+/// Prints text that the operator must read before confirming.
+fn show(format: Format, text: &str) -> Result<(), Failure> {
+    if format == Format::Text {
+        return print_data(text);
+    }
+    print_message(text.trim_end());
+    Ok(())
+}
+
+fn finish(format: Format, json: &RecoveryJson<'_>) -> Result<Code, Failure> {
+    if format == Format::Json {
+        print_data(json_line(json))?;
+    }
+    Ok(Code::Done)
 }
 
 /// Builds the first state, and starts the new cluster on machines that have retired their data.
@@ -88,18 +111,25 @@ async fn found(
     survey: &Survey,
     (kept, mut store): (Option<usize>, Store),
     (waiting, named): (&Machines, &[String]),
-) -> Result<Code, Failure> {
+) -> Result<Founding, Failure> {
     let findings = &survey.findings;
     let now = Timestamp(now_ms());
     let (jump, first) = findings.start(now);
     if !jump.is_by_clock {
         print_message(&wrong_clock(store.revision()));
     }
-    let mut settings = findings.settings(kept.map(|index| &findings.sources[index]), named);
-    settings.shard = store.shard_identity().or(settings.shard);
-    let founding = founding(&waiting.surveys(), (settings, first), random);
-    let addresses = founding.servers.iter().take(ADDRESSES_MAX).cloned().collect();
-    store.start_successor(Site { cluster: founding.cluster, addresses }, first, jump.revision, now);
+    let settings = findings.settings(
+        kept.map(|index| &findings.sources[index]),
+        store.shard_identity(),
+        named,
+    );
+    // A waiting machine knows only its command line, which may list servers that were replaced.
+    let mut founders = waiting.surveys();
+    for (founder, before) in founders.iter_mut().zip(&findings.machines) {
+        founder.listed.clone_from(&before.listed);
+    }
+    let founding = founding(&founders, (settings, first), random);
+    store.start_successor(founding.site(), first, now);
     waiting.found(&founding, &mut store).await?;
     let client = target.client_of(&waiting.server_addresses())?;
     match client.connection().committed(AVAILABLE_TIMEOUT).await {
@@ -118,21 +148,29 @@ async fn found(
             shard.id, shard.id.0
         ));
     }
-    Ok(Code::Done)
+    Ok(founding)
 }
 
-async fn delete_retired(machines: &Machines, yes: bool) -> Result<Code, Failure> {
+async fn delete_retired(machines: &Machines, yes: bool, format: Format) -> Result<Code, Failure> {
     let all =
         || machines.all().flat_map(|it| it.survey.retired.iter().map(move |retired| (it, retired)));
+    let finish = |message| {
+        print_message(message);
+        if format == Format::Json {
+            let deleted =
+                all().map(|(it, retired)| format!("{}{RETIRED}{}", it.address, retired.name));
+            print_data(json_line(json!({ "deleted": Vec::from_iter(deleted) })))?;
+        }
+        Ok(Code::Done)
+    };
     if all().next().is_none() {
-        print_message("these machines have no retired data");
-        return Ok(Code::Done);
+        return finish("these machines have no retired data");
     }
     for (machine, retired) in all() {
         let contents = retired.state.map_or("no readable state".to_owned(), |it| {
             format!("{} at revision {}", counted(it.keys, "key"), it.end.revision)
         });
-        print_data(format!("{}{RETIRED}{}: {contents}\n", machine.address, retired.name))?;
+        show(format, &format!("{}{RETIRED}{}: {contents}\n", machine.address, retired.name))?;
     }
     confirm(
         yes,
@@ -141,8 +179,7 @@ async fn delete_retired(machines: &Machines, yes: bool) -> Result<Code, Failure>
     for (machine, retired) in all() {
         machine.delete(&retired.name).await?;
     }
-    print_message("deleted");
-    Ok(Code::Done)
+    finish("deleted")
 }
 
 fn random() -> u128 {

@@ -3,11 +3,55 @@
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::table;
+use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::units::counted;
 use quorate_server::recovery::{Findings, Obstacle, Source};
 use quorate_store::Store;
 
+use serde::Serialize;
+
 use super::machines::Machines;
+use crate::sources::SourceJson;
+
+/// The output of `--json`.
+#[derive(Serialize)]
+pub(super) struct RecoveryJson<'a> {
+    sources: Vec<SourceJson<'a>>,
+    not_answering: Vec<&'a str>,
+    kept: Option<&'a str>,
+    /// Later writes may be lost. `None` if no write is.
+    may_lose_after: Option<u64>,
+    /// The new cluster and its first revision. `None` in a dry run.
+    cluster: Option<String>,
+    revision: Option<u64>,
+}
+
+impl<'a> RecoveryJson<'a> {
+    pub(super) fn of(
+        findings: &'a Findings,
+        kept: Option<usize>,
+        machines: &'a Machines,
+        founding: Option<&Founding>,
+    ) -> Self {
+        let kept = kept.map(|index| &findings.sources[index]);
+        let may_lose_after = match kept {
+            Some(kept) if findings.loses_nothing(kept) => None,
+            kept => Some(kept.map_or(0, |it| it.state.committed.0)),
+        };
+        Self {
+            sources: findings
+                .sources
+                .iter()
+                .map(|it| SourceJson::of(&it.name, &it.state))
+                .collect(),
+            not_answering: machines.silent.iter().map(|(address, _)| address.as_str()).collect(),
+            kept: kept.map(|it| it.name.as_str()),
+            may_lose_after,
+            cluster: founding.map(|it| it.cluster.to_string()),
+            revision: founding.map(|it| it.first.index.0),
+        }
+    }
+}
 
 /// Lists the sources, and the machines that have not answered.
 pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {

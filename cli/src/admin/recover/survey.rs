@@ -3,7 +3,7 @@
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_node::shell::offline::SavedState;
-use quorate_protocol::ids::Revision;
+use quorate_protocol::lineage::SavedPosition;
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_server::recovery::{Choice, Findings, Source};
 use quorate_store::Store;
@@ -66,7 +66,7 @@ impl Survey {
         let remote = |data| Place::Remote { address: address.clone(), data, is_observer };
         let place = remote(survey.disk.name());
         if let Some(SavedState { summary, settings, .. }) = self.try_read(address, &place).await {
-            let state = with_committed(summary, survey.applied);
+            let state = summary.knowing(survey.applied);
             let live = Some(survey.disk.id).filter(|_| !is_observer);
             self.add(Source { name: address.clone(), live, state, settings }, Some(place));
         }
@@ -136,6 +136,11 @@ impl Survey {
         ))
     }
 
+    /// Returns the last position of each source.
+    pub(super) fn ends(&self) -> Vec<SavedPosition> {
+        self.findings.sources.iter().map(|it| it.state.end).collect()
+    }
+
     /// Reads the whole state of a source.
     pub(super) async fn load(&mut self, kept: Option<usize>) -> Result<Store, Failure> {
         let Some(index) = kept else { return Ok(Store::new()) };
@@ -145,7 +150,8 @@ impl Survey {
         let source = &mut self.findings.sources[index];
         let SavedState { store, summary, .. } =
             place.expect_state(&source.name, &self.credentials).await?;
-        source.state = with_committed(summary, source.state.committed);
+        source.state =
+            StateSummary { committed: summary.committed.max(source.state.committed), ..summary };
         Ok(store)
     }
 
@@ -158,7 +164,7 @@ impl Survey {
                 after.survey.retired.iter().filter(|it| !before.survey.retired.contains(it));
             let Some((retired, state)) = new.find_map(|it| Some((it, it.state?))) else { continue };
             let source = &mut self.findings.sources[index];
-            source.state = with_committed(state, source.state.committed.max(before.survey.applied));
+            source.state = state;
             source.settings.clone_from(&retired.settings);
             self.places[index] = Some(Place::Remote {
                 is_observer: false,
@@ -167,9 +173,4 @@ impl Survey {
             });
         }
     }
-}
-
-/// Adds the knowledge that the node itself has applied this revision.
-fn with_committed(state: StateSummary, applied: Revision) -> StateSummary {
-    StateSummary { committed: state.committed.max(applied).min(state.end.revision), ..state }
 }

@@ -210,12 +210,11 @@ impl ChangeTask {
                 }
             }
             Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
-                // The committed index can decrease, because the previous value might come from a log history that the
-                // cluster has abandoned.
+                // The committed index can decrease, because the cluster's disks may have been rolled back.
                 cx.shared.committed = Some(now);
                 if is_own_token && !is_uncertain {
                     // This was the only attempt that arrived, and it was not applied. Either the token was too old,
-                    // because this client was idle while others wrote, or it belongs to an abandoned history.
+                    // because this client was idle while others wrote, or it is from a lost history.
                     cx.shared.tokens.close(token);
                     return match cx.is_late() {
                         true => Some(Err(Error::unavailable(

@@ -19,6 +19,7 @@ use quorate_protocol::command::{Command, CommandError, Range, ShardError, Txn};
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
 
@@ -116,4 +117,20 @@ pub fn one_revision(range: &Range) -> Error {
 
 fn invalid(why: impl Into<String>) -> Error {
     Error::Failed(CommandError::from(ShardError::Invalid(why.into())))
+}
+
+/// Adds a shard's copy of the map to `map`. Returns whether that may have changed the site of a shard.
+pub fn learn_map(map: &mut Arc<ShardMap>, status: &ShardStatus) -> bool {
+    // A suspended first shard updates sites without making a new version.
+    let has_newer_sites = status.id == ShardId::FIRST
+        && status.map.version == map.version
+        && status.map.shards != map.shards;
+    if has_newer_sites {
+        Arc::make_mut(map).shards.clone_from(&status.map.shards);
+    }
+    let is_news = has_newer_sites || status.map.version != map.version;
+    if is_news {
+        Arc::make_mut(map).merge(&status.map);
+    }
+    is_news
 }

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::principal::{Name, ROOT, Serial};
 use super::records::{Grant, Password};
 use crate::range::Range;
-use crate::record::{Key, Value};
+use crate::record::Value;
 use crate::time::Timestamp;
 
-/// The maximum number of changes in one command. A larger restore takes several commands.
+/// The maximum number of changes in one command.
 pub const ACCESS_CHANGES_MAX: usize = 1 << 17;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,11 +68,6 @@ pub enum AccessChange {
         user: Name,
         now: Timestamp,
     },
-    /// Restores a system key from a backup. Revoked certificates stay revoked.
-    Restore {
-        key: Key,
-        value: Value,
-    },
     /// Limits the size of the keys with a prefix. `None` removes the quota.
     SetQuota {
         prefix: String,
@@ -107,7 +102,6 @@ impl fmt::Display for AccessChange {
             Self::RemoveRole { role } => write!(f, "remove role {role}"),
             Self::Revoke { user, serial } => write!(f, "revoke certificate {serial} of {user}"),
             Self::RevokeAll { user, .. } => write!(f, "revoke all certificates of {user}"),
-            Self::Restore { key, .. } => write!(f, "restore {key}"),
             Self::SetQuota { prefix, bytes_max: Some(bytes) } => {
                 write!(f, "limit {prefix:?} to {bytes} bytes")
             }

@@ -133,7 +133,7 @@ impl fmt::Debug for PasswordHash {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Password {
-    /// The id of the cluster in which the password was set. After a restore, it differs from the current cluster's id.
+    /// The id of the cluster in which the password was set. After a recovery, it differs from the current cluster's id.
     pub salt: ClusterId,
     pub hash: PasswordHash,
 }

@@ -111,8 +111,6 @@ pub enum Command {
         needs_room: bool,
     },
     Shard(Box<ShardCommand>),
-    /// Creates a cursor from a backup, without a holder. Does nothing if a cursor with this name exists.
-    RestoreCursor(Box<Cursor>),
     Purge(Purge),
 }
 
@@ -151,9 +149,6 @@ impl Command {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
             Self::Shard(command) => command.bytes(),
             Self::Grant { key, .. } | Self::Revoke { key, .. } => key.as_ref().map_or(0, Key::len),
-            Self::RestoreCursor(cursor) => {
-                postcard::serialize_with_flavor(cursor, Size::default()).unwrap_or(usize::MAX)
-            }
             Self::Access(changes) => {
                 postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
             }
@@ -183,11 +178,10 @@ impl Command {
                 matches!(**command, ShardCommand::Reserve(_))
                     || command.txn().is_some_and(Txn::grows)
             }
-            Self::Access(changes) => changes.iter().any(|change| match change {
-                // Adding root is exempt, so that access control can be turned on even in a full store.
-                AccessChange::AddUser { user, .. } => !user.is_root(),
-                _ => matches!(change, AccessChange::Restore { .. }),
-            }),
+            // Adding root is exempt, so that access control can be turned on even in a full store.
+            Self::Access(changes) => changes.iter().any(
+                |change| matches!(change, AccessChange::AddUser { user, .. } if !user.is_root()),
+            ),
             _ => false,
         }
     }

@@ -84,7 +84,7 @@ pub enum ShardCommand {
     /// yet becomes the first shard, located at `own`. An id is used only once, so a delayed command cannot bring back a
     /// shard that was removed.
     Add { own: Site, id: ShardId, new: Site },
-    /// Sent by an operator to the first shard: the cluster at `site` has replaced the cluster `old` as this shard.
+    /// Sent by an operator to each shard: the cluster at `site` has replaced the cluster `old` as this shard.
     Succeed { shard: ShardId, old: ClusterId, site: Site },
     /// Sent by an operator to a shard that owns no keys: the shard accepts no ranges from now on.
     Retire,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{ClusterId, DiskId, Incarnation, NodeId};
+use crate::ids::{ClusterId, DiskId, NodeId};
 use crate::settings::Settings;
 use crate::view::{Directory, Members, View};
 
@@ -27,8 +27,6 @@ pub struct Survey {
     pub node: Option<NodeId>,
     /// The id of the node's data directory.
     pub disk_id: DiskId,
-    /// The incarnation of the node's data.
-    pub incarnation: Incarnation,
     pub promised: Promise,
     /// The last entry in the node's durable log.
     pub position: EntryId,
@@ -43,7 +41,7 @@ pub struct Survey {
 pub struct Appointment {
     pub cluster: ClusterId,
     pub view: View,
-    /// The members of the view that was active when this view was proposed. Empty for the first view of an incarnation.
+    /// The members of the view that was active when this view was proposed. Empty for the first view.
     /// The takeover reads the logs of these members.
     pub active: Members,
     pub nodes: Directory,
@@ -66,9 +64,6 @@ pub enum AppointRefused {
     /// The node has not registered, or is not the node that the appointment specifies.
     #[error("the appointment is for another node")]
     WrongNode,
-    /// The node's data belongs to another incarnation.
-    #[error("the node's data belongs to incarnation {mine}")]
-    OtherIncarnation { mine: Incarnation },
 }
 
 /// The current configuration.

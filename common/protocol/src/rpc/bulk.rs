@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::EntryId;
-use crate::ids::{Incarnation, NodeId};
+use crate::ids::NodeId;
 use crate::rpc::ReplicaRefused;
 
 /// The calls that a node answers while it is the source of a snapshot transfer.
@@ -28,7 +28,6 @@ pub trait Bulk {
 pub struct OpenTransfer {
     /// The node that receives the snapshot.
     pub node: NodeId,
-    pub incarnation: Incarnation,
 }
 
 /// A snapshot is ready.

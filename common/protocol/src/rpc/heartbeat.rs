@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{DiskId, Incarnation, NodeId};
+use crate::ids::{DiskId, NodeId};
 use crate::view::View;
 
 /// The heartbeat call.
@@ -21,8 +21,6 @@ pub struct Beat {
     /// The id of the sender's data directory.
     pub disk_id: DiskId,
     pub address: String,
-    /// The incarnation of the sender's data.
-    pub incarnation: Incarnation,
     pub promised: Promise,
     /// The newest active view that the sender knows. Nodes that missed the announcement learn the view from this field.
     pub view: View,

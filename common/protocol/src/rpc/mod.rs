@@ -25,7 +25,6 @@ pub mod recovery;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::Promise;
-use crate::ids::Incarnation;
 
 /// The reason why a node refuses a coordinator's request. A refusal never counts as a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -38,9 +37,6 @@ pub enum ReplicaRefused {
     /// from the view and added it again.
     #[error("the node lost acknowledged data")]
     LostData,
-    /// The node belongs to another incarnation and must copy the whole state first.
-    #[error("the node's data belongs to another incarnation, {mine}")]
-    OtherIncarnation { mine: Incarnation },
     /// The node has not registered yet, or has not promised the caller's epoch. Try again.
     #[error("the node is not ready")]
     NotReady,

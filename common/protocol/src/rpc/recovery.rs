@@ -11,6 +11,7 @@ use crate::lineage::{Lineage, SavedPosition};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
 use crate::settings::Settings;
+use crate::shard::{ADDRESSES_MAX, Site};
 use crate::time::Timestamp;
 use crate::view::{Directory, NODES_MAX, View};
 
@@ -87,8 +88,7 @@ pub struct MachineSurvey {
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub listed: Vec<String>,
     pub registry: Option<RegistrySummary>,
-    /// The revision that the running node has applied, and which is therefore committed.
-    pub applied: Revision,
+    pub applied: AppliedRevision,
     /// The addresses and disks of the other processes of its cluster that the process can reach.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub reaches: Vec<(String, DiskId)>,
@@ -96,6 +96,14 @@ pub struct MachineSurvey {
     pub retired: Vec<Retired>,
     pub free_bytes: Option<u64>,
     pub time: Timestamp,
+}
+
+/// The revision that a running node has applied, and which is therefore committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedRevision {
+    /// The epoch of the last applied entry, or a later one.
+    pub epoch: Epoch,
+    pub revision: Revision,
 }
 
 /// One server's copy of the registry.
@@ -118,8 +126,11 @@ pub struct RegistrySummary {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retired {
     pub name: String,
+    /// Zero if the data belonged to no cluster.
+    pub cluster: ClusterId,
     /// `None` if there is no state, or if it could not be read.
     pub state: Option<StateSummary>,
+    pub is_unreadable: bool,
     pub settings: Option<Settings>,
 }
 
@@ -137,11 +148,23 @@ pub struct StateSummary {
     pub is_intact: bool,
 }
 
+impl StateSummary {
+    /// Adds what the node with these files has applied. A node applies entries before it writes them, so a log that ends
+    /// in an earlier epoch may still have a dead coordinator's entries in their place.
+    #[must_use]
+    pub fn knowing(self, applied: AppliedRevision) -> Self {
+        if self.end.entry.epoch < applied.epoch {
+            return self;
+        }
+        Self { committed: applied.revision.min(self.end.revision).max(self.committed), ..self }
+    }
+}
+
 /// The first configuration of a recovered cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub cluster: ClusterId,
-    /// The last entry of the first state. Its epoch is that of the first view.
+    /// The last entry of the first state. Its epoch is that of the first view, and its index is also the first revision.
     pub first: EntryId,
     pub settings: Settings,
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
@@ -149,6 +172,17 @@ pub struct Founding {
     /// The addresses of all servers, including those that join later.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub servers: Vec<String>,
+}
+
+impl Founding {
+    /// Returns the new cluster's entry for a shard map.
+    #[must_use]
+    pub fn site(&self) -> Site {
+        Site {
+            cluster: self.cluster,
+            addresses: self.servers.iter().take(ADDRESSES_MAX).cloned().collect(),
+        }
+    }
 }
 
 /// A process that takes part in a founding.

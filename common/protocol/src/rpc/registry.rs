@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
 use crate::finding::{FINDINGS_MAX, Finding};
-use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
+use crate::ids::{ClusterId, DiskId, Epoch, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
-use crate::settings::{REVOKED_MAX, Settings};
+use crate::settings::Settings;
 use crate::shard::ShardIdentity;
-use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
+use crate::view::{Directory, Members, NODES_MAX, View, node_beside};
 
 /// The calls that the server answers.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -73,8 +73,6 @@ pub struct RegisterRequest {
 pub struct Identity {
     pub node: NodeId,
     pub cluster: ClusterId,
-    /// The incarnation of the node's data.
-    pub incarnation: Incarnation,
     /// The node's newest promise. If the server never issued that epoch, the server has lost state and stops.
     pub promised: Promise,
     /// The last entry in the node's durable log.
@@ -91,9 +89,6 @@ pub struct Registered {
     pub node: NodeId,
     pub settings: Settings,
     pub nodes: Directory,
-    /// The cluster's incarnation. A node of another incarnation must copy the whole state before it counts towards
-    /// quorums.
-    pub incarnation: Incarnation,
     pub active: Option<View>,
     /// The newest epoch and its coordinator. The node persists this promise before it answers any call.
     pub newest: Promise,
@@ -187,22 +182,8 @@ pub struct SettingChange {
 /// An action that only an operator can request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminCommand {
-    /// Continue with the data of one node and abandon all other data. Ignored if `incarnation` is no longer current.
-    AbandonData { incarnation: Incarnation },
     /// Replace a machine that is permanently lost. `old` and `new` are the addresses of the two machines' servers.
     ReplaceServer { old: String, new: String },
-    /// Build a new registry from the existing nodes, after the servers' disks were lost.
-    Rebuild {
-        cluster: ClusterId,
-        incarnation: Incarnation,
-        /// The newest epoch that any node promised.
-        epoch: Epoch,
-        #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
-        nodes: Vec<(NodeId, Registration)>,
-        /// The revoked certificates that any node knows of.
-        #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
-        revoked: Vec<Serial>,
-    },
     /// Move the coordinator role away from `node`, preferably to `to` if that node is eligible.
     DrainNode { node: NodeId, to: Option<NodeId> },
     /// Revoke a certificate of a machine, or of root.
@@ -219,9 +200,7 @@ pub enum AdminCommand {
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AbandonData { .. } => f.write_str("abandon data"),
             Self::ReplaceServer { old, new } => write!(f, "replace machine {old:?} with {new:?}"),
-            Self::Rebuild { .. } => f.write_str("rebuild the registry"),
             Self::DrainNode { node, to: None } => write!(f, "drain {node}"),
             Self::DrainNode { node, to: Some(to) } => write!(f, "hand over from {node} to {to}"),
             Self::Revoke { serial } => write!(f, "revoke certificate {serial}"),
@@ -300,7 +279,6 @@ pub enum RegistryError {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
     pub cluster: ClusterId,
-    pub incarnation: Incarnation,
     pub active: Option<View>,
     pub proposed: Option<View>,
     /// The nodes that currently report the coordinator as unresponsive.

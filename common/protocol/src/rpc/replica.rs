@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{Epoch, Fingerprint, Incarnation, NodeId};
+use crate::ids::{Epoch, Fingerprint, NodeId};
 use crate::rpc::ReplicaRefused;
 use crate::rpc::kv::{Agreement, Refused};
 
@@ -31,13 +31,11 @@ pub trait Replica {
 /// Asks for a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
-    pub incarnation: Incarnation,
     /// The epoch to promise, and its coordinator.
     pub promise: Promise,
 }
 
-/// The response to a prepare call, sent once the promise is durable. It describes the node's log and state, which are
-/// empty if the node's data is from an older incarnation.
+/// The response to a prepare call, sent once the promise is durable. It describes the node's log and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
     /// The last entry in the node's durable log.
@@ -57,7 +55,6 @@ pub struct Prepared {
 /// `committed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
-    pub incarnation: Incarnation,
     /// The sender and its epoch.
     pub promise: Promise,
     /// The entry before the batch. The receiver must have it.
@@ -132,7 +129,6 @@ pub struct Confirmed {
 /// Requests the entries after a given entry. The receiver only answers the coordinator whose epoch it has promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
-    pub incarnation: Incarnation,
     /// The caller and its epoch.
     pub promise: Promise,
     /// The last entry that the caller has.
@@ -158,7 +154,6 @@ pub enum Pulled {
 /// Tells a node to copy another node's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferOrder {
-    pub incarnation: Incarnation,
     /// The sender and its epoch.
     pub promise: Promise,
     /// The node to copy from.

@@ -183,7 +183,10 @@ impl Store {
             if attempt.deciding_shard != shard.head.id {
                 return Err(ShardError::NoShard(attempt.deciding_shard).into());
             }
-            if !(shard.head.horizon..request.entry_id).contains(&attempt.start_index) {
+            // A lost predecessor may have had higher epochs, so its attempts are recognized by their index.
+            if !(shard.head.horizon..request.entry_id).contains(&attempt.start_index)
+                || attempt.start_index.index < self.founded_at
+            {
                 return Err(ShardError::TooLate.into());
             }
             let has_room =

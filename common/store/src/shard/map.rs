@@ -81,9 +81,6 @@ impl Shard {
         site: Site,
         at: EntryId,
     ) -> Result<Answer, CommandError> {
-        if self.head.id != ShardId::FIRST {
-            return Err(ShardError::NotFirst.into());
-        }
         if self.head.map.cluster_of(shard) != Some(old) {
             return Err(ShardError::NoShard(shard).into());
         }
@@ -91,8 +88,8 @@ impl Shard {
         epochs.remove(&shard);
         self.set_site_epochs(epochs);
         self.edit(|head| head.map.shards.insert(shard, site));
-        // A suspended first shard makes no new version.
-        if !self.head.is_suspended {
+        // Only the first shard makes new versions, and only while it is not suspended.
+        if self.head.id == ShardId::FIRST && !self.head.is_suspended {
             self.edit(|head| head.map.version = version_after(head.map.version, at));
         }
         Ok(Answer::Done)

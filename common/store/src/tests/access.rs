@@ -10,16 +10,13 @@
 //! access role ROLE, remove-role ROLE, give NAME ROLE, take NAME ROLE
 //! access allow ROLE PREFIX [read=] [write=], disallow ROLE PREFIX
 //! access revoke NAME MS, revoke-all NAME
-//! access restore NAME               from a backup in which the user has no roles, and nothing is revoked
 //! access quota PREFIX [bytes=]
 //! access attribute NAME ATTRIBUTE [bytes=]      without `bytes`, removes the attribute
-//! access restore-attribute NAME ATTRIBUTE
 //! ```
 
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{
-    AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Serial, SystemKey,
-    User, Via, encode,
+    AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Serial, Via,
 };
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::ClusterId;
@@ -91,14 +88,6 @@ pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<Access
             user: name(args)?,
             name: name(args)?,
             value: args.key::<usize>("bytes")?.map(|bytes| vec![b'v'; bytes].into()),
-        },
-        "restore-attribute" => AccessChange::Restore {
-            key: SystemKey::Attribute { user: name(args)?, name: name(args)? }.key(),
-            value: b"v".to_vec().into(),
-        },
-        "restore" => AccessChange::Restore {
-            key: SystemKey::User(name(args)?).key(),
-            value: encode(&User { password, ..User::default() }),
         },
         other => return Err(format!("no change {other}").into()),
     })

@@ -243,7 +243,6 @@ impl Model {
             }
             Command::Barrier(_)
             | Command::Access(_)
-            | Command::RestoreCursor(_)
             | Command::Purge(_)
             | Command::Layer { .. }
             | Command::RaiseVersion { .. }

@@ -7,18 +7,17 @@ use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
-    Add, Answer, Barrier, Command, Compare, Cursor, CursorInfo, Delete, Get, Lifetime, Operation,
-    Publish, Purge, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition,
-    WatchScope,
+    Add, Answer, Command, Compare, CursorInfo, Delete, Get, Lifetime, Operation, Publish, Purge,
+    Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, Epoch, Incarnation, Index, LeaseId, RequestNumber};
+use quorate_protocol::ids::{ClientId, ClusterId, Epoch, Index, LeaseId, RequestNumber};
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::StateMemory;
+use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
-use quorate_protocol::view::View;
 
 use super::access;
 use crate::{Action, ApplyResult, Loading, SessionLimits, SnapshotId, Store};
@@ -93,17 +92,6 @@ fn show_cursor(info: &CursorInfo) -> String {
     let name = &cursor.name;
     let at = cursor.revision;
     format!("{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}\n")
-}
-
-/// Parses `restore-cursor NAME KEYS REVISION`.
-fn restored_cursor(args: &mut Args<'_>) -> ScriptResult<Command> {
-    Ok(Command::RestoreCursor(Box::new(Cursor {
-        name: args.word().ok_or("no name")?.parse()?,
-        range: range(args.word().ok_or("no keys")?),
-        revision: args.take()?,
-        holder: LeaseId::NONE,
-        owner: None,
-    })))
 }
 
 fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
@@ -332,17 +320,19 @@ impl Runner {
                     output = self.apply(Command::Access(changes));
                 }
             }
-            "restore-cursor" => output = self.apply(restored_cursor(args)?),
             "skip-to" => output = self.apply(Command::SkipTo { revision: args.take()? }),
             "raise" => output = self.apply(Command::RaiseVersion { to: args.take()? }),
             "by" => self.author = Some(access::author(args, &self.store)?),
             "time" => self.time = Timestamp(args.take()?),
+            "recover" => {
+                let first: EntryId = args.take()?;
+                self.epoch = Some(first.epoch);
+                let site = Site { cluster: ClusterId(9), addresses: Vec::new() };
+                self.store.start_successor(site, first, self.time);
+            }
             "barrier" => {
                 self.epoch = args.key("epoch")?.or(self.epoch);
-                let incarnation: Option<Incarnation> = args.key("incarnation")?;
-                let view = View { incarnation: incarnation.unwrap_or_default(), ..View::default() };
-                let barrier = Barrier { view, ..Barrier::default() };
-                output = self.apply(Command::Barrier(Box::new(barrier)));
+                output = self.apply(Command::Barrier(Box::default()));
             }
             "as" => {
                 let client = args.take()?;

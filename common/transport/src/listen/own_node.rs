@@ -16,8 +16,9 @@ use postcard::ser_flavors::Size;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{NodeId, Revision, ShardId};
+use quorate_protocol::ids::{Epoch, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus, Refused};
+use quorate_protocol::rpc::recovery::AppliedRevision;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -47,6 +48,8 @@ struct Shared {
     inbox: RwLock<Option<Inbox>>,
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
+    /// The epoch of the entry with that revision. It is written first, so a reader never sees an earlier one.
+    epoch: AtomicU64,
     status_hooks: RwLock<Vec<StatusHook>>,
     /// `None` unless a layer serves reads of several shards.
     shard_reads: RwLock<Option<mpsc::Sender<ShardsReadCall>>>,
@@ -108,6 +111,7 @@ impl OwnNode {
             inbox: RwLock::default(),
             standing: watch::Sender::default(),
             revision: AtomicU64::new(0),
+            epoch: AtomicU64::new(0),
             status_hooks: RwLock::default(),
             shard_reads: RwLock::default(),
             progress,
@@ -140,7 +144,14 @@ impl OwnNode {
     /// Returns the most recently published revision of the node's state.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        Revision(self.0.revision.load(Ordering::Relaxed))
+        Revision(self.0.revision.load(Ordering::Acquire))
+    }
+
+    /// Like [`revision`](Self::revision), with its epoch.
+    #[must_use]
+    pub fn applied(&self) -> AppliedRevision {
+        let revision = self.revision();
+        AppliedRevision { epoch: Epoch(self.0.epoch.load(Ordering::Relaxed)), revision }
     }
 
     /// Lets a gateway or a layer fill in its own fields of every status that the node reports. `hook` runs on the
@@ -316,8 +327,9 @@ impl OwnNode {
         self.0.standing.send_replace(standing);
     }
 
-    pub fn set_revision(&self, revision: Revision) {
-        self.0.revision.store(revision.0, Ordering::Relaxed);
+    pub fn set_applied(&self, AppliedRevision { epoch, revision }: AppliedRevision) {
+        self.0.epoch.store(epoch.0, Ordering::Relaxed);
+        self.0.revision.store(revision.0, Ordering::Release);
     }
 }
 

@@ -29,7 +29,6 @@ impl Traced for KvRequest {
                 Command::Compact { .. } | Command::Shrink { .. } => "store.compact",
                 Command::Purge(_) => "store.purge",
                 Command::Access(_) => "store.access",
-                Command::RestoreCursor(_) => "store.cursor",
                 Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseVersion { .. } => "store.raise_version",
                 Command::Shard(command) => command.traced_as(),

@@ -89,8 +89,7 @@ impl Events {
     fn observe_view(&mut self, view: Option<View>) {
         let Some(new) = view else { return };
         // Ignore an older view, which is reported when only lagging nodes respond.
-        let age = |view: &View| (view.incarnation, view.epoch);
-        if self.view.as_ref().is_some_and(|known| age(known) > age(&new)) {
+        if self.view.as_ref().is_some_and(|known| known.epoch > new.epoch) {
             return;
         }
         let before = self.view.replace(new.clone());
@@ -130,7 +129,7 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::{Epoch, Incarnation};
+    use quorate_protocol::ids::Epoch;
 
     use super::*;
 
@@ -140,7 +139,7 @@ mod tests {
             let members = members.iter().copied().map(NodeId).collect();
             let epoch = Epoch(epoch);
             let coordinator = NodeId(coordinator);
-            Some(View { incarnation: Incarnation(0), epoch, coordinator, members })
+            Some(View { epoch, coordinator, members })
         };
         let mut events = Events::default();
         events.observe_view(view(1, 1, &[1, 2, 3]));

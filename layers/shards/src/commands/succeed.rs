@@ -8,14 +8,13 @@ use quorate_admin::shards::{current_status, site_of};
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
-use quorate_client::router::command::ShardCommand;
 use quorate_client::router::{ChangeOptions, Router, ShardId};
-use quorate_protocol::ids::Epoch;
 use quorate_protocol::lineage::Lineage;
 use quorate_protocol::shard::Site;
 use quorate_transport::dial::keeper::identify_all;
 
 use super::shards::Shards;
+use crate::recovery::resume::succession;
 
 /// The cluster that is a shard now.
 struct Current {
@@ -24,8 +23,7 @@ struct Current {
     client: Router,
 }
 
-/// Tells the first shard of every recovered shard, and the others of a recovered first shard. Skips shards that do not
-/// answer, which the caller's survey reports.
+/// Tells all shards of every recovered shard. Skips shards that do not answer, which the caller's survey reports.
 pub(super) async fn admit_successors(
     target: &ClusterTarget,
     shards: &Shards,
@@ -44,24 +42,17 @@ pub(super) async fn admit_successors(
         let Ok(Some(status)) = current_status(&holder.client, STATUS_TIMEOUT).await else {
             continue;
         };
-        let is_kept_here = |other: &ShardId| other != id && [*id, *other].contains(&ShardId::FIRST);
-        for (shard, new) in all.iter().filter(|(other, _)| is_kept_here(other)) {
-            let Some(old) =
-                status.map.shards.get(shard).filter(|it| new.lineage.succeeds(it.cluster))
-            else {
+        for (shard, new) in &all {
+            let Some(command) = succession(&status, *shard, &new.site, &new.lineage) else {
                 continue;
             };
+            let old = &status.map.shards[shard];
             if holder.client.open_site(old)?.connection().committed(STATUS_TIMEOUT).await.is_ok() {
                 return Err(Failure::refused(format!(
                     "cluster {} was recovered from {shard}, but the old {shard} is still available; stop one of them",
                     new.site.cluster
                 )));
             }
-            let (shard, site) = (*shard, new.site.clone());
-            let command = match *id == ShardId::FIRST {
-                true => ShardCommand::Succeed { shard, old: old.cluster, site },
-                false => ShardCommand::Relocate { shard, site, epoch: Epoch(0) },
-            };
             holder
                 .client
                 .command(command.into(), ChangeOptions::default().timeout(timeout))

@@ -12,10 +12,11 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::command::{Range, ShardCommand};
-use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::ids::{Epoch, Revision, ShardId};
+use quorate_protocol::lineage::Lineage;
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
-use quorate_protocol::shard::{ShardMap, Tenure};
+use quorate_protocol::shard::{ShardMap, Site, Tenure};
 
 /// The status of each shard that is not gone.
 pub type Statuses = BTreeMap<ShardId, ShardStatus>;
@@ -93,6 +94,26 @@ pub fn next_step(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Step {
 /// Fails if there is no plan yet.
 pub fn preview(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Result<Plan, Obstacle> {
     obstacle(id, gone, statuses).map_or_else(|| Ok(plan(id, statuses)), Err)
+}
+
+/// Returns the command that tells the shard `holder` of the recovered cluster at `site`, if the holder's map still has a
+/// predecessor as `shard`. Every shard is told, because a suspended first shard spreads no changes of the map, and
+/// cannot be resumed while a slice waits for the predecessor.
+#[must_use]
+pub fn succession(
+    holder: &ShardStatus,
+    shard: ShardId,
+    site: &Site,
+    lineage: &Lineage,
+) -> Option<ShardCommand> {
+    let old = holder.map.cluster_of(shard).filter(|old| lineage.succeeds(*old))?;
+    match (holder.id, shard) {
+        _ if holder.id == shard => None,
+        (_, ShardId::FIRST) => {
+            Some(ShardCommand::Relocate { shard, site: site.clone(), epoch: Epoch(0) })
+        }
+        _ => Some(ShardCommand::Succeed { shard, old, site: site.clone() }),
+    }
 }
 
 fn obstacle(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Option<Obstacle> {

@@ -25,7 +25,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         let answer = |answer| Effect::Reply(call, ReplicaResponse::Append(answer));
-        if let Some(refused) = self.refusal(append.incarnation, append.promise) {
+        if let Some(refused) = self.refusal(append.promise) {
             return effects.push(answer(Appended::Refused(refused)));
         }
         let gap = answer(Appended::Gap { hint: self.log.epochs.hint(append.prev) });
@@ -147,8 +147,8 @@ impl Replica {
     }
 
     /// Checks whether a received entry conflicts with an entry that this node has applied. If so, returns the reason
-    /// why the node must stop. Unless the node has copied its state, this happens only if two clusters with different data
-    /// have the same incarnation number.
+    /// why the node must stop. Unless the node has copied its state, this happens only if the disks of a majority
+    /// were rolled back.
     fn find_contradiction(&self, frames: &[Frame]) -> Option<String> {
         let theirs = frames.iter().map(|frame| frame.entry.id);
         let (ours, theirs) = theirs
@@ -156,9 +156,8 @@ impl Replica {
             .filter_map(|theirs| Some((self.log.epochs.id_at(theirs.index)?, theirs)))
             .find(|(ours, theirs)| ours != theirs)?;
         Some(format!(
-            "the coordinator sent entry {theirs}, but this node has applied {ours}, so its data \
-             belongs to another incarnation of the cluster; to join as a new node, start \
-             it with an empty data directory"
+            "the coordinator sent entry {theirs}, but this node has applied {ours}, so the disks of \
+             other machines were probably rolled back; keep this node's data, and see docs/runbooks/recover.md"
         ))
     }
 

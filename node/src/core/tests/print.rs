@@ -30,7 +30,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             let full = if *room { "" } else { " full" };
             format!("c{}: held {last} round {number} as of {at}{full}", call.0)
         }
-        Effect::Copy(order) => format!("copy from {} {}", order.source, order.incarnation),
+        Effect::Copy(order) => format!("copy from {}", order.source),
         Effect::Reopen => "reopen the files".to_owned(),
         Effect::AbortTransfer => "abort the copy".to_owned(),
         Effect::Appointed(it) => format!("appointed {}", it.view),
@@ -67,7 +67,6 @@ fn op(op: &LogOp) -> String {
         LogOp::DurableApplied(entry_id) => format!("durable applied {entry_id}"),
         LogOp::Mark(true) => "mark".to_owned(),
         LogOp::Mark(false) => "unmark".to_owned(),
-        LogOp::Incarnation(incarnation) => format!("incarnation {incarnation}"),
     }
 }
 
@@ -110,9 +109,6 @@ pub(super) fn core(core: &Core) -> String {
         replica.applied(),
         replica.durable_applied()
     );
-    if replica.incarnation().0 > 0 {
-        text += &format!(" {}", replica.incarnation());
-    }
     if replica.lost_data() {
         text += " marked";
     }
@@ -132,7 +128,7 @@ pub(super) fn introduction(core: &Core) -> String {
     let request = core.registration(ProcessId(1));
     assert_eq!(request.disk_id, core.myself().disk_id);
     let identity = request.identity.map_or("a new node".to_owned(), |it| {
-        format!("{} {} promised {} at {}", it.node, it.incarnation, it.promised, it.position)
+        format!("{} promised {} at {}", it.node, it.promised, it.position)
     });
     let beat = core.beat(false, 0);
     assert_eq!(beat.is_some(), core.is_registered());

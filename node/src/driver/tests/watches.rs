@@ -2,15 +2,14 @@
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::WatchScope;
-use quorate_protocol::command::{Barrier, Command, Range, Txn, WatchPosition};
+use quorate_protocol::command::{Command, Range, Txn, WatchPosition};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Incarnation, Revision};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::{KvResponse, Watch, WatchReply};
 use quorate_protocol::time::{Millis, Moment};
 
-use super::{Times, driver, restarted_driver};
-use crate::core::replica::Recovered;
+use super::{Times, driver};
 use crate::driver::{CallId, Driver, Input, Output, Response};
 
 fn watch(driver: &mut Driver, call: u64, key: &str, after: u64, eager: bool) {
@@ -137,31 +136,4 @@ fn an_eager_watcher_has_a_second_to_fetch_compacted_changes() {
     tick(&mut driver, 3_000);
     watch(&mut driver, 3, "a", 1, true);
     assert_eq!(answers(&mut driver), ["3: compacted up to 3"]);
-}
-
-/// The survivor's last entries were never committed, and the lost machines used their revisions for other writes.
-#[test]
-fn no_watcher_gets_the_entries_that_a_survivor_applies_before_the_revision_jumps() {
-    let abandoned = (Incarnation(1), Epoch(3));
-    let rebuilt = (Incarnation(0), Epoch(1 + Epoch::SKIPPED_BY_REBUILD));
-    for (incarnation, epoch) in [abandoned, rebuilt] {
-        let mut recovered = Recovered::default();
-        recovered.log.meta.incarnation = incarnation;
-        recovered.log.meta.promised.epoch = epoch;
-        let mut driver = driver();
-        watch(&mut driver, 1, "a", 1, false);
-        watch(&mut driver, 2, "idle", 1, false);
-        driver.node = restarted_driver(recovered).node;
-        apply(&mut driver, [put("a")]);
-        watch(&mut driver, 3, "a", 1, false);
-        assert_eq!(answers(&mut driver), ["1: Behind", "2: Behind", "3: Behind"]);
-
-        let mut barrier = Box::<Barrier>::default();
-        barrier.view.incarnation = incarnation;
-        let entry = Entry::of(EntryId::new(epoch.0, 2), Command::Barrier(barrier));
-        driver.store.as_mut().unwrap().apply(entry);
-        watch(&mut driver, 4, "a", 1, false);
-        let revision = driver.store().unwrap().revision();
-        assert_eq!(answers(&mut driver), [format!("4: compacted up to {revision}")]);
-    }
 }

@@ -43,11 +43,10 @@ impl TestSource {
         let last = *ids.last().ok_or("a source has entries")?;
         let applied = args.key("committed")?.unwrap_or(last);
         let base: EntryId = args.key("base")?.unwrap_or_default();
-        let incarnation = args.key("incarnation")?.unwrap_or_default();
         let cluster = ClusterId(args.key("cluster")?.unwrap_or(7));
         let coordinator = args.key("coordinator")?.unwrap_or(NodeId(1));
         let members = [NodeId(1), ME].into_iter().collect();
-        let view = View { incarnation, epoch: last.epoch, coordinator, members };
+        let view = View { epoch: last.epoch, coordinator, members };
         let entries = entries(&ids, &view, args)?;
 
         let mut store = Store::new();
@@ -60,7 +59,7 @@ impl TestSource {
                 epochs.extend(entry.id);
             }
         }
-        let meta = Meta { incarnation, durable_applied: applied, ..Meta::default() };
+        let meta = Meta { durable_applied: applied, ..Meta::default() };
         let found = Recovered { log: LogState { meta, epochs }, applied, needs_snapshot: false };
         let myself = NodeIdentity {
             address: "host2".to_owned(),
@@ -82,7 +81,6 @@ impl TestSource {
             node: ME,
             settings: Settings::default(),
             nodes: directory(&view.members),
-            incarnation,
             newest: view.promise(),
             active: Some(view),
             lost_data: false,
@@ -129,7 +127,7 @@ fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
     Ok(ids)
 }
 
-/// Builds the entries. Only the last barrier carries the view, and therefore the incarnation.
+/// Builds the entries. Only the last barrier carries the view.
 fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
     let raise = args.key("raise")?;
     let prefix = args.text("prefix").unwrap_or_default();

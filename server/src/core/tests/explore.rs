@@ -32,7 +32,7 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
             format!("answer {node} {}", one_of(rng, "marked=|leaving=|unregistered=|disk=z"))
         }
         5..=7 => {
-            format!("answer{list} promised={} incarnation={}", state.newest, state.incarnation)
+            format!("answer{list} promised={} ", state.newest)
         }
         8 => format!("{}{list}", one_of(rng, "no_listener|timeout")),
         9 => format!("accept {epoch}"),
@@ -44,15 +44,11 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
         12 if let Some(known) = state.directory.get(&node) => {
             let disk_id = char::from(u8::try_from(known.disk_id.0).unwrap());
             let floor = known.floor;
-            let incarnation = rng.below(state.incarnation.0 + 1);
             let flag = if is_rare { one_of(rng, "marked=|gone=") } else { "" };
             let process = format!("process={process} {flag}");
-            format!(
-                "register {disk_id} as={node} position={floor} incarnation={incarnation} {process}"
-            )
+            format!("register {disk_id} as={node} position={floor} {process}")
         }
         13 if rng.below(8) == 0 => "restart".to_owned(),
-        13 if rng.below(30) == 0 => "abandon".to_owned(),
         13 if rng.below(10) == 0 => format!("remove {node}"),
         14 => format!("propose {epoch} {coordinator} {coordinator}{list}"),
         15 => {

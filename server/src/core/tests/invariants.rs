@@ -70,7 +70,7 @@ impl Sent {
 /// Checks the change from one snapshot to the next.
 pub(super) fn check_change(before: &State, after: &State) {
     assert!(after.newest.epoch >= before.newest.epoch, "epochs only rise");
-    assert!(after.next_node >= before.next_node && after.incarnation >= before.incarnation);
+    assert!(after.next_node >= before.next_node);
     let proposed = before.proposed.as_ref().map(|it| &it.view);
     if after.active.is_some() && after.active != before.active {
         assert_eq!(after.active.as_ref(), proposed, "only a proposed view is activated (INV-S3)");

@@ -42,8 +42,13 @@ fn a_change_may_have_the_maximum_number_of_members_but_no_more() {
 fn a_first_view_has_room_for_its_coordinator_whatever_its_id() {
     let mut runner = with_learners(hosts(MEMBERS_MAX));
     let last = MEMBERS_MAX + 1;
-    let others = first_nodes(MEMBERS_MAX);
-    run(&mut runner, &format!("abandon\nanswer {others}\nanswer n{last} position=1.9"));
+    runner.durable.active = None;
+    runner.restart();
+    let answers = format!("answer {}", first_nodes(last));
+    for epoch in 2..=last {
+        run(&mut runner, &format!("{answers}\nrefuse e{epoch} promised=e1/n1"));
+    }
+    run(&mut runner, &answers);
     let view = runner.durable.proposed.unwrap().view;
     assert_eq!(view.coordinator.to_string(), format!("n{last}"));
     assert_eq!(view.members.len(), MEMBERS_MAX);
@@ -100,29 +105,11 @@ fn a_node_registers_its_public_address() {
 #[test]
 fn the_status_identifies_the_cluster_and_gives_its_size() {
     let mut runner = Runner::new();
-    run(&mut runner, "cluster 3\nabandon\nanswer n1 n2 n3\nactivate e3 n1\nregister d");
+    run(&mut runner, "cluster 3\nregister d");
     let status = runner.core.status();
     assert_eq!(status.cluster, CLUSTER);
-    assert_eq!(status.incarnation, Incarnation(1));
     assert_eq!(status.nodes.len(), 4);
     assert_eq!(status.size, 3);
     assert_eq!(status.copies, 2);
     assert!(status.leads);
-}
-
-#[test]
-fn only_the_same_rebuild_counts_as_a_repetition() {
-    let mut runner = Runner::new();
-    run(&mut runner, "rebuilt n1=1.5");
-    let mut is_done = |cluster, incarnation, epoch, disk_id| {
-        let nodes = vec![(NodeId(1), Registration { disk_id, ..Registration::default() })];
-        let command =
-            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked: Vec::new() };
-        runner.core.admin(command).is_ok()
-    };
-    assert!(is_done(CLUSTER, Incarnation(0), Epoch(1), DiskId(1)));
-    assert!(!is_done(ClusterId(8), Incarnation(0), Epoch(1), DiskId(1)));
-    assert!(!is_done(CLUSTER, Incarnation(1), Epoch(1), DiskId(1)));
-    assert!(!is_done(CLUSTER, Incarnation(0), Epoch(2), DiskId(1)));
-    assert!(!is_done(CLUSTER, Incarnation(0), Epoch(1), DiskId(2)));
 }

@@ -43,13 +43,6 @@ fn cursors() -> Vec<Command> {
         Command::Layer { txn: txn(), needs_room: true },
         Command::Shrink { revision: Revision(3) },
         Command::SkipTo { revision: Revision(1 << 40) },
-        Command::RestoreCursor(Box::new(Cursor {
-            name: name(),
-            range: Range::all(),
-            revision: Revision(1),
-            holder,
-            owner: None,
-        })),
     ]
 }
 

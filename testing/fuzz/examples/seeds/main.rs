@@ -23,7 +23,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{
-    ClientId, ClusterId, DiskId, Epoch, Incarnation, Index, LeaseId, NodeId, ProcessId,
+    ClientId, ClusterId, DiskId, Epoch, Index, LeaseId, NodeId, ProcessId,
     RequestNumber, Revision,
 };
 use quorate_protocol::record::{Key, Value};
@@ -82,7 +82,7 @@ fn user() -> Principal {
 
 fn view() -> View {
     let members: Members = [1, 2, 3].map(NodeId).into_iter().collect();
-    View { incarnation: Incarnation(1), epoch: Epoch(2), coordinator: NodeId(1), members }
+    View { epoch: Epoch(2), coordinator: NodeId(1), members }
 }
 
 fn nodes() -> Directory {
@@ -227,7 +227,7 @@ fn logs(seeds: &Seeds) {
     };
     write(&mut log, &[append(entry_id(3), &[large(4)])]);
     write(&mut log, &[append(entry_id(4), &[large(5)])]);
-    write(&mut log, &[LogOp::DurableApplied(entry_id(5)), LogOp::Incarnation(Incarnation(1))]);
+    write(&mut log, &[LogOp::DurableApplied(entry_id(5))]);
     let keep = Retention { tail_bytes: 0, bytes_max: u64::MAX };
     log.shorten(Index(4), keep).expect("a valid log");
     write(&mut log, &[append(entry_id(5), &[Entry::barrier(EntryId::new(3, 6))])]);
@@ -262,7 +262,6 @@ fn snapshots(seeds: &Seeds) {
 fn server_states(seeds: &Seeds) {
     let young = State::new(ClusterId(1), Settings::default());
     let grown = State {
-        incarnation: Incarnation(1),
         next_node: NodeId(4),
         newest: promise(),
         directory: nodes(),

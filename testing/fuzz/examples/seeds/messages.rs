@@ -10,7 +10,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{
-    ClusterId, DiskId, Epoch, Fingerprint, Incarnation, LeaseId, NodeId, ProcessId, Revision,
+    ClusterId, DiskId, Epoch, Fingerprint, LeaseId, NodeId, ProcessId, Revision,
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::ReplicaRefused;
@@ -86,7 +86,6 @@ fn registry_requests(seeds: &Seeds) {
     let known = Known {
         node: NodeId(1),
         cluster: ClusterId(1),
-        incarnation: Incarnation(1),
         promised: promise(),
         position: entry_id(7),
         lost_data: false,
@@ -152,7 +151,7 @@ pub(crate) fn requests(seeds: &Seeds) {
         ],
     );
     replica_requests(seeds);
-    let open = OpenTransfer { node: NodeId(2), incarnation: Incarnation(1) };
+    let open = OpenTransfer { node: NodeId(2) };
     request(
         seeds,
         6,
@@ -246,7 +245,6 @@ fn beat() -> Beat {
         node: NodeId(1),
         disk_id: DiskId(2),
         address: "10.0.0.1:7000".to_owned(),
-        incarnation: Incarnation(1),
         promised: promise(),
         view: view(),
         position: entry_id(7),
@@ -259,7 +257,6 @@ fn beat() -> Beat {
 
 fn replica_requests(seeds: &Seeds) {
     let append = Append {
-        incarnation: Incarnation(1),
         promise: promise(),
         prev: entry_id(7),
         batch: batch(&[entry(8), entry(9)]),
@@ -267,13 +264,11 @@ fn replica_requests(seeds: &Seeds) {
         round: Some(6),
     };
     let pull = Pull {
-        incarnation: Incarnation(1),
         promise: promise(),
         after: entry_id(3),
         bytes_max: 65_536,
     };
     let order = TransferOrder {
-        incarnation: Incarnation(1),
         promise: promise(),
         source: NodeId(2),
         address: "10.0.0.2:7000".to_owned(),
@@ -284,7 +279,7 @@ fn replica_requests(seeds: &Seeds) {
         4,
         vec![
             ReplicaRequest::Prepare {
-                prepare: Prepare { incarnation: Incarnation(1), promise: promise() },
+                prepare: Prepare { promise: promise() },
             },
             ReplicaRequest::Append { append },
             ReplicaRequest::Pull { pull },
@@ -313,14 +308,12 @@ fn registry_answers(seeds: &Seeds) {
         node: NodeId(1),
         settings: Settings::default(),
         nodes: nodes(),
-        incarnation: Incarnation(1),
         active: Some(view()),
         newest: promise(),
         lost_data: false,
     };
     let status = ServerStatus {
         cluster: ClusterId(1),
-        incarnation: Incarnation(1),
         active: Some(view()),
         proposed: None,
         reporters: vec![NodeId(2)],
@@ -354,7 +347,6 @@ pub(crate) fn answers(seeds: &Seeds) {
     let survey = Survey {
         node: Some(NodeId(1)),
         disk_id: DiskId(2),
-        incarnation: Incarnation(1),
         promised: promise(),
         position: entry_id(7),
         lost_data: false,

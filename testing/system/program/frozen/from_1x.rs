@@ -33,8 +33,7 @@ fn a_backup_of_1_0_is_restored() {
 
 #[test]
 fn a_backup_of_1_1_is_restored() {
-    // Release 1.1 gave a key with a TTL a lease, and `import` skips such keys.
-    let cluster = check_backup(files_of("1.1.0").path(), &KEYS.replace("leased\tyes\n", ""));
+    let cluster = check_backup(files_of("1.1.0").path(), KEYS);
     check_limits(|words| run_ok(cluster.dir(), words));
 }
 

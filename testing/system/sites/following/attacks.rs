@@ -9,7 +9,7 @@ use quorate_harness::{TIMEOUT, free_address, free_pair};
 use quorate_protocol::access::{AccessChange, Author, Name, Principal, Proof, Via};
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry_id::Promise;
-use quorate_protocol::ids::{DiskId, Epoch, Incarnation, NodeId, Revision};
+use quorate_protocol::ids::{DiskId, Epoch, NodeId, Revision};
 use quorate_protocol::rpc::kv::{
     Change, ChangeReply, KvRequest, KvResponse, ObserverReport, Read, Refused,
 };
@@ -138,9 +138,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
         RegistryRequest::ReportCoordinator { report },
         RegistryRequest::Activate { view },
         RegistryRequest::Set { change },
-        RegistryRequest::Admin {
-            command: AdminCommand::AbandonData { incarnation: Incarnation(0) },
-        },
+        RegistryRequest::Admin { command: AdminCommand::DrainNode { node: NodeId(1), to: None } },
     ] {
         let answer = format!("{:?}", registry.call(request, TIMEOUT).await.unwrap());
         assert!(answer.contains("Err(Denied"), "{answer}");

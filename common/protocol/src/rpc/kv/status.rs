@@ -6,7 +6,7 @@ use super::lists::CursorCounts;
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
 use crate::finding::{FINDINGS_MAX, Finding};
-use crate::ids::{ClusterId, DiskId, Incarnation, NodeId, Revision, ShardId};
+use crate::ids::{ClusterId, DiskId, NodeId, Revision, ShardId};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
 use crate::settings::REVOKED_MAX;
@@ -40,8 +40,6 @@ pub struct NodeStatus {
     pub node: Option<NodeId>,
     /// The id of the node's data directory.
     pub disk_id: DiskId,
-    /// The incarnation of the node's data.
-    pub incarnation: Incarnation,
     pub role: Role,
     /// The newest active view that the node knows.
     pub view: Option<View>,

@@ -101,7 +101,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 54;
+const KINDS: usize = 52;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -117,7 +117,6 @@ fn kinds(command: &Command) -> Vec<usize> {
         AccessChange::RemoveRole { .. } => 14,
         AccessChange::Revoke { .. } => 15,
         AccessChange::RevokeAll { .. } => 16,
-        AccessChange::Restore { .. } => 17,
         AccessChange::SetQuota { .. } => 26,
         AccessChange::SetAttribute { .. } => 27,
     };
@@ -140,12 +139,11 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::RaiseVersion { .. } => vec![5],
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
-        Command::Purge(Purge::Begin) => vec![31],
-        Command::Purge(Purge::Finish { .. }) => vec![32],
+        Command::Purge(Purge::Begin) => vec![17],
+        Command::Purge(Purge::Finish { .. }) => vec![28],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
-        Command::Shard(command) => vec![33 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
-        Command::RestoreCursor(_) => vec![28],
+        Command::Shard(command) => vec![31 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }

@@ -297,9 +297,8 @@ impl Publisher {
             Client::from(router.clone()).with_timeout(self.timeout).read(key.clone()).await
         };
         match read(&self.client).await {
-            // Try a new client, because the cluster may have been restored from a backup. A restored cluster has a new
-            // id, and a client only ever connects to the first cluster that it reached. Keep the old client until the
-            // new client gets a response, because the old client knows more addresses.
+            // Try a new client, because an unrelated cluster may have replaced the old one, and a client follows only
+            // successors. Keep the old client until the new one gets a response, because it knows more addresses.
             Err(error @ Error::Unavailable { .. }) => {
                 let client = Router::new(self.client.connection().reopen());
                 let value = read(&client).await.map_err(|_| error)?;

@@ -1,13 +1,11 @@
-//! Incarnations, lost-data marks and snapshot transfers, which determine where a replica's data comes from.
+//! Registration, lost-data marks and snapshot transfers, which determine where a replica's data comes from.
 
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::Incarnation;
-use quorate_protocol::rpc::ReplicaRefused;
-use quorate_protocol::rpc::replica::{Appended, ReplicaResponse, TransferOrder};
+use quorate_protocol::rpc::replica::{ReplicaResponse, TransferOrder};
 
 use super::Replica;
 use crate::core::effect::Effect;
-use crate::core::event::{CallId, TransferDone};
+use crate::core::event::CallId;
 use crate::log::LogOp;
 
 impl Replica {
@@ -16,15 +14,10 @@ impl Replica {
         &mut self,
         newest: Promise,
         lost_data: bool,
-        incarnation: Incarnation,
         effects: &mut Vec<Effect>,
     ) {
         let mut ops = Vec::new();
         self.ready = true;
-        let is_empty = self.log.epochs.last() == EntryId::ZERO && self.applied == EntryId::ZERO;
-        if incarnation > self.log.meta.incarnation && is_empty && self.has_state() {
-            ops.push(LogOp::Incarnation(incarnation));
-        }
         if newest.epoch > self.log.meta.promised.epoch {
             self.raise_promise(newest, &mut ops);
         }
@@ -47,45 +40,13 @@ impl Replica {
         }
     }
 
-    /// Starts a new incarnation from this node's log and state, after data was deliberately abandoned. Clears the
-    /// lost-data mark, which applied to the old incarnation. Refuses the waiting calls of the old incarnation, so that
-    /// they count towards no quorum.
-    pub(in crate::core) fn adopt_incarnation(
-        &mut self,
-        incarnation: Incarnation,
-        effects: &mut Vec<Effect>,
-    ) {
-        let mut ops = vec![LogOp::Incarnation(incarnation)];
-        let refused = ReplicaRefused::OtherIncarnation { mine: incarnation };
-        for round in self.rounds.drain(..) {
-            let reply = ReplicaResponse::Append(Appended::Refused(refused));
-            effects.push(Effect::Reply(round.call, reply));
-        }
-        for (_, call, reply) in self.replies.drain(..) {
-            let reply = match reply {
-                ReplicaResponse::Prepare(_) => ReplicaResponse::Prepare(Err(refused)),
-                _ => ReplicaResponse::Append(Appended::Refused(refused)),
-            };
-            effects.push(Effect::Reply(call, reply));
-        }
-        if self.log.meta.lost_data {
-            ops.push(LogOp::Mark(false));
-        }
-        self.submit(ops, Vec::new(), effects);
-    }
-
     pub(in crate::core) fn transfer_from(
         &mut self,
         call: CallId,
         order: TransferOrder,
         effects: &mut Vec<Effect>,
     ) {
-        let refused = match self.refusal(order.incarnation, order.promise) {
-            // Accept an order from a newer incarnation, because the node adopts that incarnation together with the
-            // snapshot.
-            Some(ReplicaRefused::OtherIncarnation { mine }) if order.incarnation > mine => None,
-            refused => refused,
-        };
+        let refused = self.refusal(order.promise);
         if refused.is_none() {
             self.abort_superseded_copy(order.promise, effects);
         }
@@ -123,22 +84,13 @@ impl Replica {
 
     /// Ends a snapshot transfer. On success, the snapshot is now the local state and its checkpoint is on disk, so the
     /// log's base may move.
-    pub(in crate::core) fn copied(
-        &mut self,
-        outcome: Option<TransferDone>,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(in crate::core) fn copied(&mut self, outcome: Option<EntryId>, effects: &mut Vec<Effect>) {
         self.copying = None;
         self.copy_failed = outcome.is_none();
         // The old state was dropped from memory when the transfer started.
         self.needs_snapshot = true;
-        let Some(TransferDone { snapshot, incarnation }) = outcome else { return };
-        assert!(
-            incarnation >= self.log.meta.incarnation,
-            "no incarnation begins here while a copy of an older one runs"
-        );
-        let other = incarnation > self.log.meta.incarnation;
-        if !other && snapshot.index < self.log.epochs.base().index {
+        let Some(snapshot) = outcome else { return };
+        if snapshot.index < self.log.epochs.base().index {
             // The snapshot is older than the start of the log. Discard the snapshot and keep the log, because other
             // nodes may depend on its entries.
             return;
@@ -146,13 +98,7 @@ impl Replica {
         self.needs_snapshot = false;
         self.has_copied = true;
         let mut ops = Vec::new();
-        if other {
-            ops.push(LogOp::Incarnation(incarnation));
-            // Reset the commit position. The old value belongs to the old incarnation, and does not apply to the
-            // entries after the snapshot.
-            self.committed = snapshot;
-        }
-        if other || !self.log.epochs.holds(snapshot) {
+        if !self.log.epochs.holds(snapshot) {
             // Replace the log with an empty log that starts after the snapshot. The writes in flight belong to the old
             // log, so their completion must not advance the durable position.
             self.durable = snapshot;
