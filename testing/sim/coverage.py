@@ -8,7 +8,7 @@ import sys
 
 CORES = {
     "coordinator": ("coordinator/src/",),
-    "registry": ("server/src/core/", "server/src/rebuild.rs"),
+    "registry": ("server/src/core/", "server/src/recovery/"),
     "registry replication": ("server/src/member/",),
     "node": ("node/src/core/",),
 }

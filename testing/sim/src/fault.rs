@@ -63,8 +63,6 @@ pub(crate) enum Fault {
     ServerPause,
     /// A server's disk is replaced by an empty one, or by the disk that it had before.
     ServerWipe,
-    /// The disks of all servers are lost, and the operator rebuilds the registry.
-    RegistryLoss,
     /// A server is cut off from about half of the nodes and other servers.
     ServerCut,
     /// A new node joins.
@@ -100,8 +98,8 @@ pub(crate) enum Fault {
     /// One node lags. A second node then loses the end of its log, while a third node that has the lost entries is
     /// down. The first two nodes could form a majority without these entries.
     Amnesia,
-    /// One node lags. Then the disks of a majority are lost, and the operator abandons their data.
-    AbandonData,
+    /// One node lags. Then a [`Disaster`](crate::world::Disaster) strikes, and the operator recovers the cluster.
+    Disaster,
     /// All network faults end.
     Heal,
 }
@@ -138,7 +136,6 @@ impl Fault {
         Self::HandOver,
         Self::Operate,
         Self::ServerWipe,
-        Self::RegistryLoss,
         Self::ServerCut,
         Self::Join,
         Self::RemoveNode,
@@ -206,7 +203,6 @@ impl Fault {
             Self::SwapRelease => "swap-release",
             Self::RollBackDisk => "roll-back-disk",
             Self::ServerWipe => "server-wipe",
-            Self::RegistryLoss => "registry-loss",
             Self::ServerCut => "server-cut",
             Self::Join => "join",
             Self::FlipLog => "flip-log",
@@ -218,7 +214,7 @@ impl Fault {
             Self::ReplaceMachine => "replace-machine",
             Self::Wipe => "wipe",
             Self::Amnesia => "amnesia",
-            Self::AbandonData => "abandon-data",
+            Self::Disaster => "disaster",
             Self::Heal => "heal",
         }
     }

@@ -59,6 +59,8 @@ pub(crate) enum CommandError {
     Lost,
     /// The call timed out.
     TimedOut,
+    /// The process belongs to another cluster than the caller.
+    OtherCluster,
 }
 
 /// The purpose of a call, which determines what the caller does with the response.

@@ -11,6 +11,7 @@ use quorate_store::Store;
 
 use crate::check::{Checks, ObserverProbe};
 use crate::host::Clock;
+use crate::host::data::Data;
 use crate::host::saver::{Saver, Stepped, load};
 use crate::plan::{NEXT_VERSION, Plan};
 
@@ -36,8 +37,6 @@ pub(crate) struct Observer {
 pub(crate) struct Disk {
     pub(crate) news: Option<News>,
     checkpoint: Option<(EntryId, Vec<u8>)>,
-    /// The last entry of the old checkpoint that the observer preserved under a second file name.
-    kept: Option<EntryId>,
 }
 
 impl Observer {
@@ -75,6 +74,12 @@ impl Observer {
         self.driver = Some(Driver::new(self.clock.now(now), initial));
     }
 
+    /// Reads the saved state as the source of a recovery.
+    pub(crate) fn read(&self) -> Option<Data> {
+        let (_, bytes) = self.disk.checkpoint.as_ref()?;
+        Some(Data::of_state(self.disk.news.as_ref()?.cluster, &mut load(bytes).ok()?))
+    }
+
     /// Ends the process. A step of a checkpoint that is under way may still reach the disk.
     pub(crate) fn end(&mut self, finishes_step: bool, checks: &mut Checks) {
         if finishes_step {
@@ -104,7 +109,7 @@ impl Observer {
         let after = driver.store().position();
         checks.observers.moved(name, before.applied, after.applied);
         if is_copied && has_served && before.applied != EntryId::ZERO {
-            checks.observers.copied(name, &before, &after, self.disk.kept);
+            checks.observers.seen.count("copied by an observer");
         }
         let outputs = driver.outputs();
         for output in &outputs {
@@ -124,10 +129,6 @@ impl Observer {
                 checks.observers.saved(self.name, saved, at, &load(&bytes).map(|it| it.applied()));
                 self.disk.checkpoint = Some((at, bytes));
                 CheckpointReply::Done { at, copied }
-            }
-            Stepped::Keep => {
-                self.disk.kept = Some(saved.expect("only a checkpoint that exists is kept"));
-                CheckpointReply::More
             }
             Stepped::Discard => unreachable!("an observer never gives up its checkpoint"),
         };

@@ -18,11 +18,12 @@ use crate::rng::RngExt;
 /// The state machine version of a simulated next release, which changes nothing else.
 pub(crate) const NEXT_VERSION: u32 = STATE_MACHINE_VERSION + 1;
 
-/// The id of the cluster, in a run that has only one.
+/// The id of the first cluster of a run without shards.
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
+    /// The cluster that runs now. A recovery changes it, and the settings.
     pub(crate) cluster: ClusterId,
     /// The initial number of nodes.
     pub(crate) nodes: u32,
@@ -74,6 +75,8 @@ pub(crate) struct Plan {
     pub(crate) away_ms: u64,
     /// The kinds of faults of this run; a kind listed twice is twice as frequent.
     pub(crate) faults: Vec<Fault>,
+    /// Whether a disaster strikes at some time, besides any among the faults.
+    pub(crate) has_disaster: bool,
     /// The longest pause between two requests of a client.
     pub(crate) think_ms: u64,
 }
@@ -159,12 +162,12 @@ impl Plan {
             },
             away_ms: rng.one_of(&[80, 600, 2_500]),
             faults: if loses_data { damage_faults(rng) } else { faults(rng) },
+            has_disaster: rng.percent(65),
             think_ms: rng.one_of(&[6, 30, 80]),
         };
-        // The permissions checker supports only a single history.
-        if !has_users && rng.percent(if plan.observers > 0 { 40 } else { 10 }) {
-            let weight = plan.faults.len().div_ceil(4);
-            plan.faults.extend(std::iter::repeat_n(Fault::AbandonData, weight));
+        if plan.has_disaster && rng.percent(25) {
+            let weight = plan.faults.len().div_ceil(8);
+            plan.faults.extend(std::iter::repeat_n(Fault::Disaster, weight));
         }
         // As in the product, the log must have space for the largest batch.
         plan.settings.log_bytes_max =
@@ -206,6 +209,7 @@ impl Plan {
         }
         if self.server_count >= 3 && rng.percent(8) {
             self.faults = machine_faults(rng);
+            self.has_disaster = false;
         }
         match rng.below(200) {
             // The cluster is idle between faults.

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::DiskId;
+use quorate_protocol::ids::{ClusterId, DiskId};
+use quorate_protocol::rpc::recovery::{Disk, MachineSurvey, Retired};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -41,6 +42,7 @@ pub(crate) struct Server {
     start: Start,
     /// The contents of the disk before it was last replaced.
     old_disk: Option<Record>,
+    retired: Vec<Retired>,
     /// The write in flight.
     writing: Option<(Ticket, Box<Record>)>,
     /// The next write. A newer record replaces it.
@@ -72,6 +74,11 @@ pub(crate) struct Written {
 }
 
 impl Written {
+    /// Starts with the step that the founders of a recovered cluster have.
+    pub(crate) fn after(decided: Step) -> Self {
+        Self { holders: BTreeMap::new(), decided }
+    }
+
     /// Notes that a registry member wrote this record.
     fn saved(&mut self, record: &Record, checks: &mut Checks) {
         checks.spec.server_saved(record);
@@ -87,9 +94,7 @@ impl Written {
             self.decided = accepted.step;
             self.holders.retain(|step, _| *step > accepted.step);
             checks.spec.decided(accepted.step, &accepted.state);
-            checks.epochs.persisted(&accepted.state);
-            checks.copies.persisted(&accepted.state);
-            checks.floors.persisted(&accepted.state, &checks.durable);
+            checks.persisted(&accepted.state);
         }
     }
 }
@@ -107,6 +112,7 @@ impl Server {
             disk_delay: Millis(0),
             member: None,
             old_disk: None,
+            retired: Vec::new(),
             start: Start {
                 record,
                 address: address(server_id),
@@ -169,15 +175,49 @@ impl Server {
 
     /// Replaces the disk with an empty one. The server then behaves as if it ran beside a node of the old cluster, so
     /// it does not found a new cluster.
-    pub(crate) fn lose_disk(&mut self, rng: &mut SeededRng) {
+    pub(crate) fn lose_disk(&mut self, cluster: ClusterId, rng: &mut SeededRng) {
         self.start.record = Record::empty(DiskId(u128::from(rng.next_u64())));
-        self.start.node_cluster = Some(self.start.new.cluster);
+        self.start.node_cluster = Some(cluster);
         self.old_disk = None;
+        self.retired.clear();
     }
 
-    /// Whether the disk holds a state of the registry.
-    pub(crate) fn has_state(&self) -> bool {
-        self.start.record.accepted.is_some()
+    /// Sets the registry aside. The server then waits for a recovery, or joins one's cluster.
+    pub(crate) fn retire(&mut self, rng: &mut SeededRng) {
+        let mut retired = std::mem::take(&mut self.retired);
+        retired.extend(self.disk().state().map(|state| Retired {
+            cluster: state.cluster,
+            settings: Some(state.settings.clone()),
+            ..Retired::default()
+        }));
+        self.lose_disk(ClusterId::default(), rng);
+        self.start.node_cluster = None;
+        self.start.has_retired_data = true;
+        self.retired = retired;
+    }
+
+    /// Makes an empty server a founder.
+    pub(crate) fn install(&mut self, record: Record) {
+        self.start.record = record;
+    }
+
+    /// Answers a recovery's survey.
+    pub(crate) fn survey(&self) -> MachineSurvey {
+        let state = self.disk().state();
+        let listed = state
+            .filter(|it| !it.directory.is_empty())
+            .map(|it| Vec::from_iter(it.servers.clone()));
+        MachineSurvey {
+            disk: Disk {
+                cluster: state.map(|it| it.cluster).unwrap_or_default(),
+                id: self.disk().disk_id,
+            },
+            server: Some(self.address().clone()),
+            listed: listed.unwrap_or_else(|| self.start.servers.clone()),
+            registry: self.disk().summary(),
+            retired: self.retired.clone(),
+            ..MachineSurvey::default()
+        }
     }
 
     /// Completes the write in flight.

@@ -1,7 +1,7 @@
 //! Commands that few applications send: those of cursors and layers, and those that the coordinator must refuse.
 
 use quorate_protocol::command::{
-    Command, Cursor, CursorName, Operation, Purge, Put, Range, SetCursor, Txn,
+    Command, CursorName, Operation, Purge, Put, Range, SetCursor, Txn,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Headers, Key};
@@ -17,14 +17,7 @@ pub(crate) fn command(lease: Option<LeaseId>, rng: &mut SeededRng) -> Command {
     match rng.below(10) {
         0..3 => Command::Txn(set_cursor(name(), holder)),
         3 => Command::Txn(Txn::of([Operation::RemoveCursor(name())])),
-        4 => Command::RestoreCursor(Box::new(Cursor {
-            name: name(),
-            range: Range::all(),
-            revision: Revision(1),
-            holder,
-            owner: None,
-        })),
-        5..8 => Command::Layer { txn: layer_txn(rng), needs_room: rng.percent(50) },
+        4..8 => Command::Layer { txn: layer_txn(rng), needs_room: rng.percent(50) },
         _ => rng.one_of(&[
             Command::Barrier(Box::default()),
             Command::Purge(Purge::Finish { through: Revision(u64::MAX), force: true }),

@@ -4,9 +4,10 @@ use quorate_client::shards::core::{Cut, Interrupted, Watcher};
 use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, Epoch, Revision, ShardId};
+use quorate_protocol::ids::{ClusterId, Revision, ShardId};
 use quorate_protocol::rpc::shard_recovery::NextStep;
 use quorate_protocol::shard::{Site, Tenure, TenureEnd};
+use quorate_protocol::time::Timestamp;
 use quorate_store::Store;
 
 fn apply(store: &mut Store, command: Command) {
@@ -52,10 +53,14 @@ fn a_watch_that_has_missed_a_move_and_a_compaction_is_told_so() {
 #[test]
 fn a_first_shard_that_resumes_without_keys_still_spreads_its_map() {
     let mut store = first_shard();
-    let barrier = EntryId::new(Epoch::SKIPPED_BY_REBUILD, 2);
-    store.apply(Entry::barrier(barrier));
+    let first = EntryId::new(2, 500);
+    store.start_successor(
+        Site { cluster: ClusterId(9), addresses: Vec::new() },
+        first,
+        Timestamp(0),
+    );
     apply(&mut store, ShardCommand::Resume { owned: Vec::new() }.into());
-    assert!(store.shard_status().unwrap().map.version > barrier);
+    assert!(store.shard_status().unwrap().map.version > first);
 }
 
 #[test]
@@ -64,7 +69,7 @@ fn a_resumed_first_shard_has_a_newer_map_than_any_that_a_client_got_from_a_lost_
     apply(&mut store, ShardCommand::Suspend { id: ShardId::FIRST }.into());
     apply(&mut store, Command::SkipTo { revision: Revision(1_800_000_000_000_000) });
     apply(&mut store, ShardCommand::Resume { owned: vec![Range::all()] }.into());
-    let lost = EntryId::new(5 * Epoch::SKIPPED_BY_REBUILD, 100);
+    let lost = EntryId::new(5_000, 100);
     assert!(store.shard_status().unwrap().map.version > lost);
 }
 

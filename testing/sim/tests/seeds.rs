@@ -14,18 +14,6 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
     }
 }
 
-/// Few runs combine data loss with accurate clocks, or with a running observer. If the workload changes, choose other
-/// seeds that report these events.
-#[test]
-fn a_loss_of_data_raises_revisions_and_observers_keep_the_old_history() {
-    let batch = run_seeds(Subject::Cluster, 41..61, 2, false);
-    let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
-    assert!(failed.is_empty(), "{failed:?}");
-    for event in ["jump of revisions checked", "older history kept"] {
-        assert!(batch.figures.events.contains_key(event), "{event}: {}", batch.figures);
-    }
-}
-
 #[test]
 fn a_few_seeds_run_without_a_violation() {
     let batch = run_seeds(Subject::Cluster, 1..161, 2, false);
@@ -61,7 +49,18 @@ fn a_few_seeds_run_without_a_violation() {
         seen("age of an observer checked") > 30 && seen("copied by an observer") > 10,
         "{figures}"
     );
-    assert!(seen("applied entries abandoned") > 2, "{figures}");
+    assert!(seen("run with a recovery") >= 70, "{figures}");
+    for event in [
+        "recovered from the proposed source",
+        "recovered from a backup or an observer",
+        "recovered without a loss",
+        "recovery not needed",
+        "retirement interrupted",
+        "founding interrupted",
+        "observer retired",
+    ] {
+        assert!(seen(event) > 2, "{event}: {figures}");
+    }
     assert!(seen("setting changed") > 0, "{figures}");
 }
 
@@ -116,7 +115,7 @@ fn a_few_seeds_of_shards_run_without_a_violation() {
     let figures = &batch.figures;
     assert!(figures.acknowledged > 1_000 && figures.reads > 500, "{figures}");
     for fault in
-        ["rebuild", "abandon-data", "abandon-data without a survivor", "shard gone", "restore"]
+        ["majority and registry lost", "majority lost", "all nodes lost", "shard gone", "restore"]
     {
         assert!(figures.faults.get(fault).is_some_and(|count| *count > 2), "{fault}: {figures}");
     }
@@ -129,6 +128,7 @@ fn a_few_seeds_of_shards_run_without_a_violation() {
         "lease moved",
         "shard removed",
         "shard resumed",
+        "successor admitted",
         "resumed without an older copy",
         "denied",
         "refused by a quota",

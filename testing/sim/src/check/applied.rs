@@ -6,19 +6,19 @@
 //! * Applications receive the results that the nodes computed, and the cluster is never told to drop a result that an
 //!   application is still waiting for.
 //!
-//! The applied entries form one chain, which may fork once each time the operator abandons data. A *history* is the
-//! path from the first entry to the end of a branch. The revisions of a history are higher than those of all earlier
-//! histories.
+//! These properties also hold across recoveries. A change that only a source's uncommitted entries contain counts as
+//! executed once the successor starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{Entry, TokenId};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Fingerprint, Incarnation, Index, Revision};
+use quorate_protocol::ids::{ClusterId, Fingerprint, Index};
 use quorate_store::{ApplyResult, Store};
 
 use super::FirstViolation;
+use super::history::{self, History, Recovered};
 use crate::figures::Figures;
 
 /// Identifies a change from the application's point of view, across all its retries and tokens.
@@ -32,48 +32,73 @@ pub(crate) struct ChangeId {
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(super) wrong: FirstViolation,
-    /// The number of further forks that are allowed in the chain of applied entries.
-    pub(super) forks_left: u32,
-    /// Each applied entry, with the id of its predecessor.
-    entries: BTreeMap<EntryId, (EntryId, Entry)>,
-    /// The last entry of each history.
-    ends: BTreeSet<EntryId>,
+    /// The history of each cluster, the oldest first.
+    pub(crate) histories: Vec<History>,
     results: BTreeMap<EntryId, (ApplyResult, Option<Fingerprint>)>,
-    /// The entries that have a result, in the order in which they were first applied.
-    finished: Vec<EntryId>,
     /// The change for which each token was sent.
     changes: BTreeMap<TokenId, ChangeId>,
     /// The changes that were sent, and whose application has not yet received a final outcome.
     awaited: BTreeSet<ChangeId>,
-    /// The entries that executed each change: at most one in each history.
-    executed: BTreeMap<ChangeId, Vec<EntryId>>,
+    /// The entry that executed each change.
+    executed: BTreeMap<ChangeId, EntryId>,
+    /// The changes in the uncommitted entries that a recovery has kept.
+    kept: BTreeSet<ChangeId>,
     refused: BTreeSet<ChangeId>,
     answers: BTreeMap<ChangeId, (Option<EntryId>, Answer)>,
     /// The number of duplicates that entered the log after their change had been executed.
     late_copies: u64,
-    /// Whether to check that revisions never repeat. This guarantee needs sufficiently accurate clocks.
-    pub(crate) checks_revisions: bool,
-    /// The lowest and highest revision that client changes produced in each incarnation.
-    revisions: BTreeMap<Incarnation, (Revision, Revision)>,
 }
 
 impl Applied {
+    pub(super) fn new(cluster: ClusterId, empty: Store) -> Self {
+        Self { histories: vec![History::new(cluster, empty)], ..Self::default() }
+    }
+
+    /// Checks a recovery, and starts the history of its cluster.
+    pub(super) fn recovered(&mut self, recovered: Recovered<'_>) {
+        let history = match history::successor(&self.histories, recovered) {
+            Ok(history) => history,
+            Err(why) => return self.wrong.unless(false, || why),
+        };
+        for entry in history.fork.iter().flat_map(|fork| &fork.tail) {
+            let Some(change) = self.change_of(entry) else { continue };
+            self.wrong.unless(!self.refused.contains(&change), || {
+                format!("{change:?} was refused, and is kept as {}", entry.id)
+            });
+            self.kept.insert(change);
+        }
+        self.histories.push(history);
+    }
+
+    /// Returns the history of the cluster that runs now.
+    pub(crate) fn current(&self) -> &History {
+        self.histories.last().expect("a run starts with a cluster")
+    }
+
+    /// Returns the number of the history that has an entry at this index.
+    fn history_at(&self, index: Index) -> usize {
+        self.histories.partition_point(|it| it.first.index < index) - 1
+    }
+
     /// Records that a process starts to apply `entry` after `prev`. Returns whether it is the first process to do so.
     pub(crate) fn begins(&mut self, prev: EntryId, entry: &Entry) -> bool {
-        if let Some(before) = self.entries.get(&entry.id) {
-            self.wrong.unless(before.0 == prev && before.1 == *entry, || {
-                format!("{before:?} was applied, and elsewhere {entry:?} after {prev}")
+        let number = self.history_at(entry.id.index);
+        let history = &mut self.histories[number];
+        let at = history.count_through(prev.index);
+        if let Some(known) = history.entries.get(at) {
+            let before = at.checked_sub(1).map_or(history.first, |at| history.entries[at].id);
+            self.wrong.unless(before == prev && known == entry, || {
+                format!(
+                    "{known:?} was applied after {before}, and elsewhere {entry:?} after {prev}"
+                )
             });
             return false;
         }
-        if !self.ends.remove(&prev) && !self.entries.is_empty() {
-            self.wrong.unless(self.forks_left > 0, || {
-                format!("{entry:?} is applied after {prev}, and elsewhere another entry")
-            });
-            self.forks_left = self.forks_left.saturating_sub(1);
-        }
-        self.ends.insert(entry.id);
-        self.entries.insert(entry.id, (prev, entry.clone()));
+        let last = history.last();
+        self.wrong.unless(last == prev, || {
+            format!("{entry:?} is applied after {prev}, not after {last}")
+        });
+        history.entries.push(entry.clone());
         true
     }
 
@@ -89,10 +114,11 @@ impl Applied {
             });
         }
         self.results.insert(entry_id, seen);
-        self.finished.push(entry_id);
-        let Some(change) = self.change_of(entry_id) else { return };
-        let earlier = self.executed.get(&change).map_or(&[][..], Vec::as_slice);
-        self.late_copies += u64::from(!earlier.is_empty());
+        let history = &self.histories[self.history_at(entry_id.index)];
+        let entry = history.entries.get(history.count_through(entry_id.index) - 1);
+        let Some(change) = entry.and_then(|entry| self.change_of(entry)) else { return };
+        let earlier = self.executed.get(&change).copied();
+        self.late_copies += u64::from(earlier.is_some());
         match result {
             ApplyResult::Answer(answered) if answered.entry_id == entry_id => {}
             ApplyResult::Outdated => {
@@ -102,40 +128,18 @@ impl Applied {
             }
             _ => return,
         }
-        if self.checks_revisions {
-            let revision = store.revision();
-            let (lowest, highest) =
-                self.revisions.entry(store.incarnation()).or_insert((revision, revision));
-            *lowest = revision.min(*lowest);
-            *highest = revision.max(*highest);
-        }
-        // A change is allowed to execute again only if the operator abandoned the history that contains its first
-        // execution.
-        let is_first =
-            earlier.is_empty() || self.back_from(entry_id).all(|it| !earlier.contains(&it.id));
+        let is_first = earlier.is_none() && !self.kept.contains(&change);
         self.wrong.unless(is_first, || {
             format!("{change:?} was executed as {earlier:?} and as {entry_id}")
         });
         self.wrong.unless(!self.refused.contains(&change), || {
             format!("{change:?} was refused, and executed as {entry_id}")
         });
-        self.executed.entry(change).or_default().push(entry_id);
+        self.executed.insert(change, entry_id);
     }
 
-    fn change_of(&self, entry_id: EntryId) -> Option<ChangeId> {
-        let token = self.entries.get(&entry_id)?.1.token?;
-        Some(*self.changes.get(&token.id()).expect("only clients have tokens"))
-    }
-
-    /// Iterates backwards over this entry and all its predecessors.
-    pub(crate) fn back_from(&self, entry_id: EntryId) -> impl Iterator<Item = &Entry> {
-        let last = self.entries.get(&entry_id);
-        std::iter::successors(last, |(prev, _)| self.entries.get(prev)).map(|(_, entry)| entry)
-    }
-
-    /// Returns the entry that was the `number`th to be applied anywhere, and the id of its predecessor.
-    pub(crate) fn nth(&self, number: usize) -> Option<&(EntryId, Entry)> {
-        self.entries.get(self.finished.get(number)?)
+    fn change_of(&self, entry: &Entry) -> Option<ChangeId> {
+        Some(*self.changes.get(&entry.token?.id()).expect("only clients have tokens"))
     }
 
     /// Records that a client sends a change with this token.
@@ -150,7 +154,7 @@ impl Applied {
         self.awaited.remove(&change);
         self.refused.insert(change);
         let executed = self.executed.get(&change);
-        self.wrong.unless(executed.is_none(), || {
+        self.wrong.unless(executed.is_none() && !self.kept.contains(&change), || {
             format!("{change:?} was refused, and executed as {executed:?}")
         });
     }
@@ -166,47 +170,30 @@ impl Applied {
         self.answers.insert(change, (entry_id, answer));
     }
 
-    /// The entries of each history, in order.
-    pub(super) fn histories(&self) -> Vec<Vec<&Entry>> {
-        let history = |end: &EntryId| {
-            let mut entries: Vec<_> = self.back_from(*end).collect();
-            entries.reverse();
-            entries
-        };
-        self.ends.iter().map(history).collect()
-    }
-
-    /// Returns each applied entry with its result.
-    pub(super) fn results(&self) -> impl Iterator<Item = (&Entry, &ApplyResult)> {
-        self.results.iter().map(|(entry_id, (result, _))| (&self.entries[entry_id].1, result))
+    /// Returns the result that the nodes have computed for an entry.
+    pub(super) fn result(&self, entry_id: EntryId) -> Option<&ApplyResult> {
+        self.results.get(&entry_id).map(|(result, _)| result)
     }
 
     /// The newest entry that any node has begun to apply.
     pub(crate) fn newest(&self) -> Index {
-        self.ends.last().map(|end| end.index).unwrap_or_default()
+        self.current().last().index
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.histories.iter().map(|it| it.entries.len()).sum()
     }
 
     pub(super) fn end(&mut self, figures: &mut Figures) {
         *figures.events.entry("late copy of a change").or_default() += self.late_copies;
-        for (older, newer) in self.revisions.iter().zip(self.revisions.iter().skip(1)) {
-            figures.count("jump of revisions checked");
-            let (_, highest) = older.1;
-            let (lowest, _) = newer.1;
-            self.wrong.unless(highest < lowest, || format!("revisions fall: {older:?}, {newer:?}"));
-        }
         for (change, (entry_id, answer)) in &self.answers {
-            let runs = self.executed.get(change).into_iter().flatten();
-            let results: Vec<_> = runs.map(|run| &self.results[run].0).collect();
-            let is_same = |result: &&ApplyResult| {
+            let result = self.executed.get(change).map(|run| &self.results[run].0);
+            let is_same = |result: &ApplyResult| {
                 matches!(result, ApplyResult::Answer(stored)
                     if entry_id.is_none_or(|it| it == stored.entry_id) && stored.answer == *answer)
             };
-            self.wrong.unless(results.iter().any(is_same), || {
-                format!("{change:?} got {answer:?} at {entry_id:?}, but gave {results:?}")
+            self.wrong.unless(result.is_some_and(is_same), || {
+                format!("{change:?} got {answer:?} at {entry_id:?}, but gave {result:?}")
             });
         }
     }

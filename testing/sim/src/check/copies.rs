@@ -18,29 +18,17 @@ pub(crate) struct Copies {
     pub(super) wrong: FirstViolation,
     /// Whether to check. The setting `one_copy` waives this guarantee.
     pub(crate) is_enabled: bool,
-    /// Set when the operator abandons data. The set of machines is then reset when the next incarnation starts.
-    pub(super) is_abandoning: bool,
     /// The machines of the cluster.
     pub(crate) machines: BTreeSet<u32>,
     /// The machine of each node that ever ran.
     pub(crate) hosts: BTreeMap<NodeId, u32>,
-    /// The newest registry state that a majority of the registry members has stored; `None` while the registry is lost.
+    /// The newest registry state that a majority of the registry members has stored.
     pub(crate) registry: Option<State>,
 }
 
 impl Copies {
-    /// Forgets the machines, because the next registry contains only the machines that take part in the rebuild.
-    pub(super) fn registry_lost(&mut self) {
-        self.machines.clear();
-        self.registry = None;
-    }
-
     /// Records that a majority of the registry members has this state on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
-        let is_new = self.registry.as_ref().is_some_and(|it| it.incarnation < state.incarnation);
-        if is_new && std::mem::take(&mut self.is_abandoning) {
-            self.machines.clear();
-        }
         let members = state.members();
         let is_first = self.registry.is_none();
         for (node, known) in state.directory.iter() {

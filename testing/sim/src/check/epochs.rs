@@ -25,12 +25,6 @@ pub(crate) struct Epochs {
 }
 
 impl Epochs {
-    /// Forgets the registry members, because the new registry has different members. Epochs must still increase in the
-    /// new registry.
-    pub(super) fn registry_lost(&mut self) {
-        self.registry_members.clear();
-    }
-
     /// Checks a state that a majority of the registry members has on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
         let newest = state.newest.epoch;
@@ -84,11 +78,6 @@ impl Epochs {
     /// The active views of this epoch and later ones.
     pub(crate) fn active_since(&self, epoch: Epoch) -> impl Iterator<Item = &View> {
         self.active.range(epoch..).map(|(_, view)| view)
-    }
-
-    /// The newest epoch that the registry has issued.
-    pub(crate) fn newest(&self) -> Epoch {
-        self.newest
     }
 
     /// The number of activated views.

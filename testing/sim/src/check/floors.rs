@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Incarnation, NodeId};
-use quorate_protocol::view::Registration;
+use quorate_protocol::ids::NodeId;
 use quorate_server::core::state::State;
 
 use super::FirstViolation;
@@ -15,33 +14,23 @@ use super::durable::Durable;
 #[derive(Debug, Default)]
 pub(crate) struct Floors {
     pub(super) wrong: FirstViolation,
-    incarnation: Incarnation,
-    has_view: bool,
     floors: BTreeMap<NodeId, EntryId>,
 }
 
 impl Floors {
-    pub(super) fn registry_lost(&mut self) {
-        self.floors.clear();
-    }
-
     /// Checks a state that a majority of the registry members has on disk.
     pub(crate) fn persisted(&mut self, state: &State, durable: &Durable) {
-        // Floors are allowed to decrease in a new incarnation, and while there is no view.
-        let same = state.incarnation == self.incarnation && self.has_view;
         for (node, known) in state.directory.iter() {
             let before = self.floors.get(node).copied().unwrap_or_default();
-            let kept = known.floor >= before || known.lost_data || !same;
+            let kept = known.floor >= before || known.lost_data;
             self.wrong.unless(kept, || {
                 format!("the floor of {node} was {before} and is {}", known.floor)
             });
-            let held = known.floor <= Registration::SOME_DATA || durable.held(*node, known.floor);
+            let held = known.floor == EntryId::ZERO || durable.held(*node, known.floor);
             self.wrong.unless(held, || {
                 format!("the floor of {node} is {}, which it never held on disk", known.floor)
             });
         }
-        self.incarnation = state.incarnation;
-        self.has_view = state.active.is_some();
         self.floors = state.directory.iter().map(|(node, it)| (*node, it.floor)).collect();
     }
 }

@@ -52,6 +52,11 @@ impl Leases {
         }
     }
 
+    /// Records a recovery, whose first state has the lock under this lease. Any other holder has lost its write.
+    pub(super) fn recovered(&mut self, holder: Option<LeaseId>) {
+        self.holder = self.holder.filter(|it| Some(*it) == holder);
+    }
+
     /// Records that a client learned that it holds the lock. The client holds the lock only while its lease is valid.
     pub(crate) fn locked(&mut self, lease: LeaseId, now: Moment) {
         if self.alive.get(&lease).is_none_or(|until| *until <= now) {

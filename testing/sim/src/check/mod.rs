@@ -1,6 +1,7 @@
 //! The invariant checkers, one property per file. Each checker keeps the first violation that it finds.
 //!
 //! * [`applied`]: all nodes apply the same entries with the same results, and no change is executed twice.
+//! * [`history`]: a recovery keeps what it says, and its revisions are above all earlier ones.
 //! * [`durable`]: every acknowledged change is on the disks of a write quorum.
 //! * [`copies`]: every acknowledged change is on the disks of at least half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
@@ -18,6 +19,7 @@ pub(crate) mod copies;
 pub(crate) mod durable;
 pub(crate) mod epochs;
 pub(crate) mod floors;
+pub(crate) mod history;
 pub(crate) mod leases;
 pub(crate) mod ttls;
 pub(crate) mod observers;
@@ -37,12 +39,16 @@ use quorate_node::core::event::Event;
 use quorate_node::driver::Probe;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Entry;
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{LeaseId, NodeId};
 use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
 use quorate_protocol::time::Moment;
+use quorate_server::core::state::State;
+use quorate_server::member::record::Record;
 use quorate_store::{ApplyResult, Store};
 
+use crate::address::host_of;
 use crate::figures::Figures;
+use crate::plan::Plan;
 use crate::trace::Trace;
 
 /// A property that did not hold.
@@ -100,6 +106,16 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
+    pub(crate) fn new(plan: &Plan, trace: Trace) -> Self {
+        let applied = applied::Applied::new(plan.cluster, Store::with_limits(plan.session_limits));
+        let mut checks = Self { trace, applied, ..Self::default() };
+        checks.leases.is_enabled = plan.has_steady_clocks();
+        checks.observers.checks_ages = plan.has_steady_clocks();
+        checks.copies.is_enabled = !plan.settings.one_copy;
+        checks.copies.machines.extend(1..=plan.founders);
+        checks
+    }
+
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
         let found: [(&'static str, &FirstViolation); 14] = [
@@ -123,35 +139,49 @@ impl Checks {
             .find_map(|(checker, wrong)| Some(Violation { checker, what: wrong.0.clone()? }))
     }
 
-    /// Records that the disks of all servers are lost, so later states belong to a new registry.
-    pub(crate) fn registry_lost(&mut self) {
-        self.copies.registry_lost();
-        self.floors.registry_lost();
-        self.epochs.registry_lost();
-        self.spec.registry_lost();
-    }
-
-    /// Records that a majority of the nodes is lost, and that the operator will continue without them. Locks may be
-    /// lost too.
-    pub(crate) fn data_lost(&mut self) {
-        self.applied.forks_left += 1;
-        self.copies.is_abandoning = true;
-        self.leases.is_enabled = false;
-    }
-
-    /// Runs the checks that need the complete run. `empty` returns the initial state of a store.
-    pub(crate) fn end(&mut self, empty: impl Fn() -> Store, figures: &mut Figures) {
-        self.applied.end(figures);
-        let histories = self.applied.histories();
-        if histories.len() > 1 {
-            figures.count("applied entries abandoned");
+    /// Checks a recovery. The checkers of machines then start anew from the founders' `record`, and those of clients continue.
+    /// `lock_holder` is the lease of the lock in the first state.
+    pub(crate) fn recovered(
+        &mut self,
+        recovered: history::Recovered<'_>,
+        record: &Record,
+        lock_holder: Option<LeaseId>,
+    ) {
+        if self.violation().is_some() {
+            return;
         }
-        self.order.end(&histories, empty);
+        self.applied.recovered(recovered);
+        self.leases.recovered(lock_holder);
+        let state = record.state().expect("a founder has a registry");
+        self.spec.recovered(record.step(), state);
+        self.durable = durable::Durable::default();
+        self.floors = floors::Floors::default();
+        self.epochs = epochs::Epochs::default();
+        self.copies = copies::Copies::default();
+        self.copies.is_enabled = !state.settings.one_copy;
+        for (node, known) in state.directory.iter() {
+            self.durable.saved(*node, known.floor);
+            self.copies.hosts.extend(host_of(&known.address).map(|host| (*node, host)));
+        }
+        self.persisted(state);
+    }
+
+    /// Checks a state that a majority of the registry members has on disk.
+    pub(crate) fn persisted(&mut self, state: &State) {
+        self.epochs.persisted(state);
+        self.copies.persisted(state);
+        self.floors.persisted(state, &self.durable);
+    }
+
+    /// Runs the checks that need the complete run.
+    pub(crate) fn end(&mut self, figures: &mut Figures) {
+        self.applied.end(figures);
+        self.order.end(&self.applied.histories);
         *figures.events.entry("refused by a quota").or_default() += self.order.over_quota;
         *figures.events.entry("TTL expired").or_default() += self.ttls.expired;
         figures.add(&self.observers.seen);
         *figures.events.entry("action of the specification").or_default() += self.spec.actions();
-        self.permissions.end(self.applied.results(), figures);
+        self.permissions.end(&self.applied, figures);
     }
 }
 

@@ -3,16 +3,14 @@
 //!
 //! * An observer applies only entries that a node has already applied, and therefore only committed entries (INV-15).
 //! * Neither the state of an observer process nor the checkpoint on its disk regresses.
-//! * Before an observer copies a newer history, it keeps the last state of the older one.
 //! * A stale read never reports a fresher state than a source has reported. This check requires clocks that run at the
 //!   same rate.
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::AGE_UNKNOWN;
-use quorate_protocol::rpc::source::{Followed, Position};
+use quorate_protocol::rpc::source::Followed;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::FirstViolation;
@@ -27,7 +25,7 @@ pub(crate) struct Observers {
     pub(crate) checks_ages: bool,
     /// For each entry, the latest time at which a source reported the state after that entry as up to date.
     complete_at: BTreeMap<EntryId, Moment>,
-    pub(super) seen: Figures,
+    pub(crate) seen: Figures,
 }
 
 impl Observers {
@@ -37,8 +35,7 @@ impl Observers {
         self.wrong.unless(!is_first, || format!("an observer applies {entry_id} before any node"));
     }
 
-    /// Checks that an observer's applied entry did not move backwards while it handled an input. Entry ids increase
-    /// even from one history to the next, because epochs increase.
+    /// Checks that an observer's applied entry did not move backwards while it handled an input.
     pub(crate) fn moved(&mut self, observer: u32, from: EntryId, to: EntryId) {
         self.wrong.unless(to >= from, || format!("o{observer} goes back from {from} to {to}"));
     }
@@ -55,25 +52,6 @@ impl Observers {
         self.wrong.unless(*loaded == Ok(at) && Some(at) >= old, || {
             format!("o{observer} replaces the checkpoint of {old:?} by {at}, which has {loaded:?}")
         });
-    }
-
-    /// Checks a snapshot transfer that replaces the state of an observer which has already responded to clients.
-    pub(crate) fn copied(
-        &mut self,
-        observer: u32,
-        old: &Position,
-        new: &Position,
-        kept: Option<EntryId>,
-    ) {
-        self.seen.count("copied by an observer");
-        // No run has nearly this many elections.
-        let is_rebuilt = new.applied.epoch.0 >= old.applied.epoch.0 + Epoch::SKIPPED_BY_REBUILD / 2;
-        if is_rebuilt || new.incarnation != old.incarnation {
-            self.seen.count("older history kept");
-            self.wrong.unless(kept == Some(old.applied), || {
-                format!("o{observer} goes from {old:?} to {new:?}, and has kept {kept:?}")
-            });
-        }
     }
 
     /// Records a source's response to an observer.

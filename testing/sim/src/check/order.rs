@@ -8,19 +8,18 @@
 //! * Quotas hold after each entry.
 //! * Each watch got exactly the changes of its range between two positions, in order.
 //!
-//! If the operator has abandoned data, the log has several histories, and these properties must hold for each of them.
-//! A result that claims to be up to date must not come from an older history.
+//! Real-time order also holds across recoveries, and no watch continues from one cluster's history into another's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition, WatchScope};
-use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::Revision;
+use quorate_protocol::ids::{Index, Revision};
 use quorate_protocol::rpc::kv::Watch;
 use quorate_store::Store;
 
 use super::FirstViolation;
+use super::history::{History, apply};
 use crate::quotas;
 
 /// The start and end times of an operation, on a clock shared by all clients.
@@ -44,7 +43,7 @@ pub(crate) struct Order {
     pub(super) wrong: FirstViolation,
     /// The position of each operation in the serial order, as an entry and a flag. The flag is false for a change,
     /// which is ordered at the entry. It is true for a read, which is ordered directly after the entry.
-    places: Vec<(Span, (EntryId, bool))>,
+    places: Vec<(Span, (Index, bool))>,
     reads: BTreeMap<EntryId, Vec<(Txn, Answer)>>,
     watched: Vec<Watched>,
     /// The number of changes that a quota has rejected.
@@ -54,12 +53,12 @@ pub(crate) struct Order {
 impl Order {
     /// Records that a change was acknowledged as this entry.
     pub(crate) fn changed_at(&mut self, span: Span, entry_id: EntryId) {
-        self.places.push((span, (entry_id, false)));
+        self.places.push((span, (entry_id.index, false)));
     }
 
     /// Records that a linearizable read was served directly after this entry.
     pub(crate) fn read_at(&mut self, span: Span, applied: EntryId) {
-        self.places.push((span, (applied, true)));
+        self.places.push((span, (applied.index, true)));
     }
 
     /// Records the result of a read that was served directly after this entry.
@@ -80,11 +79,11 @@ impl Order {
         self.places.len()
     }
 
-    pub(super) fn end(&mut self, histories: &[Vec<&Entry>], empty: impl Fn() -> Store) {
+    pub(super) fn end(&mut self, histories: &[History]) {
+        self.check_real_time();
         let mut expected = Vec::new();
         for history in histories {
-            self.check_real_time(history);
-            expected = self.replay(history, empty());
+            expected = self.replay(history);
         }
         self.wrong.unless(self.reads.is_empty(), || {
             format!("reads were answered after entries that do not exist: {:?}", self.reads)
@@ -96,18 +95,16 @@ impl Order {
 
     /// Replays a history, and removes the recorded reads and watches that it explains. Returns the changes that the
     /// first unexplained watch would receive from this history.
-    fn replay(&mut self, history: &[&Entry], mut store: Store) -> Vec<KeyChange> {
+    fn replay(&mut self, history: &History) -> Vec<KeyChange> {
+        let mut store = history.state_after(0);
+        let first = Revision(history.first.index.0);
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
-        for entry in history.iter().copied().cloned() {
+        for entry in history.entries.iter().cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
             let command = entry.command.clone();
             let usage = store.quotas();
-            let mut result = store.apply(entry);
-            while result.is_none() {
-                result = store.apply_more();
-            }
-            let result = result.expect("the entry is finished");
+            let result = apply(&mut store, entry);
             self.over_quota += u64::from(quotas::is_over_a_limit(&result));
             if let Err(why) = quotas::check(&usage, (&command, &result), &store) {
                 self.wrong.unless(false, || why);
@@ -122,8 +119,9 @@ impl Order {
         }
         let expected = |it: &Watched| expected_changes(&changes, &it.watch, it.up_to);
         self.watched.retain(|it| {
-            let is_beyond = it.up_to > it.watch.after && it.up_to.revision > store.revision();
-            is_beyond || it.changes != expected(it)
+            let is_outside =
+                it.watch.after.revision < first || it.up_to.revision > store.revision();
+            (it.up_to > it.watch.after && is_outside) || it.changes != expected(it)
         });
         self.watched.first().map(expected).unwrap_or_default()
     }
@@ -139,25 +137,14 @@ impl Order {
         }
     }
 
-    /// Checks real-time order: if one operation ended before another started, it must be ordered first. Operations in
-    /// later histories are ordered after all operations in `history`.
-    fn check_real_time(&mut self, history: &[&Entry]) {
-        let ids: BTreeSet<_> = history.iter().map(|entry| entry.id).collect();
+    /// Checks real-time order: if one operation ended before another started, it must be ordered first.
+    fn check_real_time(&mut self) {
         let mut places = self.places.clone();
-        places.retain(|(_, (at, _))| {
-            ids.contains(at) || Some(at) > ids.last() || *at == EntryId::ZERO
-        });
-        // The later histories may branch, so their operations are compared with each other only in their own turn.
-        for (_, place) in &mut places {
-            if place.0 != EntryId::ZERO && !ids.contains(&place.0) {
-                *place = (EntryId::new(u64::MAX, 0), false);
-            }
-        }
         let mut ended: Vec<_> = places.iter().map(|(span, at)| (span.ended, *at)).collect();
         ended.sort_unstable();
         places.sort_unstable_by_key(|(span, _)| span.begun);
         let mut ended = ended.into_iter().peekable();
-        let mut furthest = (EntryId::ZERO, false);
+        let mut furthest = (Index(0), false);
         for (span, place) in &places {
             while let Some((_, at)) = ended.next_if(|(end, _)| *end < span.begun) {
                 furthest = furthest.max(at);

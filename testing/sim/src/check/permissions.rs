@@ -12,6 +12,7 @@ use quorate_protocol::ids::{Index, Revision};
 use quorate_store::ApplyResult;
 
 use super::FirstViolation;
+use super::applied::Applied;
 use crate::figures::Figures;
 
 /// A permission that a request needs.
@@ -38,6 +39,17 @@ struct AccessModel {
 }
 
 impl AccessModel {
+    fn apply(&mut self, entry: &Entry, result: &ApplyResult) {
+        if let (Command::Access(changes), ApplyResult::Answer(stored)) = (&entry.command, result)
+            && let Answer::Txn(done) = &stored.answer
+            && stored.entry_id == entry.id
+        {
+            self.index = entry.id.index;
+            self.revision = done.revision;
+            changes.iter().cloned().for_each(|change| self.change(change));
+        }
+    }
+
     fn change(&mut self, change: AccessChange) {
         match change {
             AccessChange::Switch { on } => self.is_on = on,
@@ -107,24 +119,27 @@ impl Permissions {
         self.shown.push((who, vec![Need::Read(range)], Shown::Changes(last, newest)));
     }
 
-    pub(super) fn end<'a>(
-        &mut self,
-        log: impl Iterator<Item = (&'a Entry, &'a ApplyResult)>,
-        figures: &mut Figures,
-    ) {
-        let mut rules = AccessModel::default();
+    pub(super) fn end(&mut self, applied: &Applied, figures: &mut Figures) {
         let mut history = Vec::new();
-        for (entry, result) in log {
-            let answer = self.check_entry(&rules, entry, result, figures);
-            if let (Command::Access(changes), Some(Answer::Txn(done))) = (&entry.command, answer) {
-                figures.count("permissions changed");
-                history.push(rules.clone());
-                rules.index = entry.id.index;
-                rules.revision = done.revision;
-                changes.iter().cloned().for_each(|change| rules.change(change));
+        for cluster in &applied.histories {
+            let mut rules = AccessModel::default();
+            for (entry, result) in &cluster.inherited {
+                rules.apply(entry, result);
+            }
+            rules.index = cluster.first.index;
+            rules.revision = Revision(cluster.first.index.0);
+            history.push(rules.clone());
+            for entry in &cluster.entries {
+                let Some(result) = applied.result(entry.id) else { continue };
+                self.check_entry(&rules, entry, result, figures);
+                rules.apply(entry, result);
+                if rules.index == entry.id.index {
+                    figures.count("permissions changed");
+                    history.push(rules.clone());
+                }
             }
         }
-        history.push(rules);
+
         let at = |index: Index| history.partition_point(|rules| rules.index <= index) - 1;
         for (who, needs, shown) in &self.shown {
             let (first, last) = match *shown {
@@ -144,19 +159,18 @@ impl Permissions {
         }
     }
 
-    /// Returns the answer, if this entry was executed.
-    fn check_entry<'a>(
+    fn check_entry(
         &mut self,
         rules: &AccessModel,
         entry: &Entry,
-        result: &'a ApplyResult,
+        result: &ApplyResult,
         figures: &mut Figures,
-    ) -> Option<&'a Answer> {
+    ) {
         let answer = match result {
             ApplyResult::Answer(stored) if stored.entry_id == entry.id => Some(&stored.answer),
             ApplyResult::Denied(_) => None,
             // A retry returns the result of the first attempt, even if the permissions have changed since.
-            _ => return None,
+            _ => return,
         };
         let needs = match &entry.command {
             Command::Txn(txn) => needs_of(txn),
@@ -170,7 +184,6 @@ impl Permissions {
         } else if entry.author.who.name().is_some() {
             figures.count("permissions of a writer checked");
         }
-        answer
     }
 }
 

@@ -33,8 +33,10 @@ impl Ttls {
         }
         if let Command::Revoke { lease: id, granted_at: Some(_), .. } = entry.command
             && let Some(lease) = store.lease(id).filter(|lease| lease.is_ttl())
+// Only a recovery has applied the writes that were not committed.
+&& let Some(written_at) = self.written_at.get(&lease.granted_at)
         {
-            let deadline = self.written_at[&lease.granted_at] + lease.ttl;
+            let deadline = *written_at + lease.ttl;
             self.wrong.unless(now >= deadline, || format!("{id} ends at {now}, before {deadline}"));
             self.expired += 1;
         }

@@ -1,5 +1,6 @@
 //! The machine of a node: a disk that tears writes, a clock of its own, and at most one process.
 
+pub(crate) mod data;
 pub(crate) mod process;
 pub(crate) mod saver;
 
@@ -75,8 +76,8 @@ pub(crate) struct Host {
     pub(crate) stalled_until: Moment,
     /// The newest state machine version that the installed release supports.
     pub(crate) supported_version: u32,
-    /// Whether a fault has ever damaged or reverted this machine's checkpoint.
-    pub(crate) had_bad_checkpoint: bool,
+    /// The data that recoveries have set aside, with its cluster. `None` if it is unreadable.
+    pub(crate) retired: Vec<(ClusterId, Option<data::Data>)>,
     disk: TornDisk,
     checkpoint: Option<Vec<u8>>,
     /// The previous checkpoint, which a fault may restore.
@@ -90,7 +91,7 @@ pub(crate) struct Host {
     /// A copy of the disk, which a fault may restore.
     image: Option<Image>,
     /// Whether the copy was restored, and no process has started on it yet.
-    pub(crate) is_rolled_back: bool,
+    is_rolled_back: bool,
     /// Whether the operator has yet to see that this machine has replaced the one at its other address.
     pub(crate) is_replacing: bool,
 }
@@ -140,7 +141,7 @@ impl Host {
             } else {
                 plan.supported_version
             },
-            had_bad_checkpoint: false,
+            retired: Vec::new(),
             disk: TornDisk::default(),
             checkpoint: None,
             old_checkpoint: None,
@@ -226,7 +227,6 @@ impl Host {
                 meta,
                 last: epochs.last(),
                 is_rolled_back: std::mem::take(&mut self.is_rolled_back),
-                is_stateless: recovered.needs_snapshot,
             },
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),
@@ -308,6 +308,8 @@ impl Host {
         self.identity = None;
         self.last_meta = None;
         self.image = None;
+        self.is_rolled_back = false;
+        self.retired.clear();
     }
 
     /// Restores the copy of the disk, which the log cannot notice. Returns `false` unless the copy ends below `floor`,
@@ -328,7 +330,6 @@ impl Host {
         let Some(checkpoint) = &mut self.checkpoint else { return false };
         let middle = checkpoint.len() / 2;
         checkpoint[middle] ^= 1;
-        self.had_bad_checkpoint = true;
         true
     }
 
@@ -338,7 +339,6 @@ impl Host {
         let exists = old.is_some();
         if exists {
             self.checkpoint = old;
-            self.had_bad_checkpoint = true;
         }
         exists
     }

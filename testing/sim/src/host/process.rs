@@ -517,7 +517,6 @@ impl Process {
                 self.out.push(Out::Count("checkpoint"));
                 CheckpointReply::Done { at, copied }
             }
-            Stepped::Keep => unreachable!("only observers keep a checkpoint"),
             Stepped::Discard => return self.out.push(Out::Discard),
         };
         self.take(now, Input::CheckpointReply(number, result), checks);

@@ -29,7 +29,6 @@ pub(crate) enum Stepped {
         at: EntryId,
         copied: Option<Box<Store>>,
     },
-    Keep,
     Discard,
 }
 
@@ -69,7 +68,6 @@ impl Saver {
                 let copied = copied.map_err(|why| why.to_string())?.map(Box::new);
                 return Ok(Stepped::Complete { bytes, at, copied });
             }
-            (CheckpointStep::Keep, _) => return Ok(Stepped::Keep),
             (CheckpointStep::Discard, _) => return Ok(Stepped::Discard),
             // The checkpoint has already failed, and this part was still in flight.
             _ => {}
@@ -82,4 +80,9 @@ impl Saver {
 pub(crate) fn load(checkpoint: &[u8]) -> Result<Store, String> {
     let mut loading = Loading::default();
     loading.take(checkpoint).and_then(|()| loading.finish()).map_err(|why| why.to_string())
+}
+
+/// The inverse of [`load`].
+pub(crate) fn snapshot_of(store: &mut Store) -> Vec<u8> {
+    store.encoded(1 << 20).flatten().collect()
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_client::Error;
 use quorate_client::connection::core::{self as connection, Delivery, Outcome, Request};
 use quorate_client::router::{Level, QueryResult};
-use quorate_client::shards::core::{Applied, Shards};
+use quorate_client::shards::core::{Applied, Shards, learn_map};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand, ShardError, Txn};
 use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
@@ -96,19 +96,24 @@ impl Caller {
 
     /// Returns whether the machines at the caller's addresses are permanently lost.
     pub(super) fn is_stranded(&self) -> bool {
-        self.world.cluster_id(self.local) != self.local_cluster
+        self.world.cluster_id(self.local) != self.local_cluster()
             || !self.world.live_shards().contains(&self.local)
+    }
+
+    /// Returns the cluster at the given addresses, or its successor. The cluster simulation tests how a client finds it.
+    fn local_cluster(&self) -> ClusterId {
+        let is_recovered = self
+            .world
+            .at(self.local, |it| it.machines.plan.settings.lineage.succeeds(self.local_cluster));
+        if is_recovered { self.world.cluster_id(self.local) } else { self.local_cluster }
     }
 
     pub(super) fn map(&self) -> Arc<ShardMap> {
         Arc::clone(&self.map.borrow())
     }
 
-    pub(super) fn merge(&self, other: &ShardMap) {
-        let mut map = self.map.borrow_mut();
-        if other.version != map.version {
-            Arc::make_mut(&mut map).merge(other);
-        }
+    pub(super) fn merge(&self, status: &ShardStatus) {
+        learn_map(&mut self.map.borrow_mut(), status);
     }
 
     /// Fails unless we have the addresses of a shard.
@@ -125,7 +130,7 @@ impl Caller {
         let request = (KvRequest::Shard { user: None }, route);
         let response = self.call(from, request, self.world.now() + HINT_TIMEOUT).await;
         if let Ok(KvResponse::Shard(Ok(Some(status)))) = response {
-            self.merge(&status.map);
+            self.merge(&status);
         }
     }
 
@@ -144,7 +149,7 @@ impl Caller {
     fn connection(&self, shard: ShardId) -> Rc<Connection> {
         let known = match self.kind {
             Kind::Direct => None,
-            _ if shard == self.local => Some(self.local_cluster),
+            _ if shard == self.local => Some(self.local_cluster()),
             _ => self.map.borrow().cluster_of(shard),
         };
         let cluster = known.unwrap_or_else(|| self.world.cluster_id(shard));

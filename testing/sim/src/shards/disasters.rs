@@ -21,6 +21,7 @@ use super::restore::Backup;
 use super::world::World;
 use crate::message::Endpoint;
 use crate::rng::RngExt as _;
+use crate::world::{LostNodes, Manner};
 
 /// The interval at which a disaster checks whether it can strike, and the number of checks before it is called off.
 const CHECK_INTERVAL: Millis = Millis(50);
@@ -32,20 +33,20 @@ const MOVE_TIME_MAX: Millis = Millis(2_000);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disaster {
     /// One node survives, and the registry is lost.
-    Rebuild,
+    MajorityAndRegistry,
     /// One of several nodes survives, and so does the registry.
-    Abandon,
+    Majority,
     /// Only the registry survives.
-    AbandonAll,
+    AllNodes,
     /// Nothing survives.
     Gone,
 }
 
 /// The disasters after which a shard still has a shard map and the users.
-const WITH_SURVIVOR: &[Disaster] = &[Disaster::Rebuild, Disaster::Abandon];
+const WITH_SURVIVOR: &[Disaster] = &[Disaster::MajorityAndRegistry, Disaster::Majority];
 
 const ALL: &[Disaster] =
-    &[Disaster::Rebuild, Disaster::Abandon, Disaster::AbandonAll, Disaster::Gone];
+    &[Disaster::MajorityAndRegistry, Disaster::Majority, Disaster::AllNodes, Disaster::Gone];
 
 /// Runs the plan's rounds of disasters. Returns when all shards have recovered.
 pub(super) async fn run(world: &Rc<World>) {
@@ -108,7 +109,7 @@ async fn move_away(world: &Rc<World>, shard: ShardId) {
 async fn strike(world: &Rc<World>, shard: ShardId, kinds: &[Disaster]) {
     let nodes = world.at(shard, |cluster| cluster.machines.plan.nodes);
     let disaster = match world.draw(|rng| rng.one_of(kinds)) {
-        Disaster::Abandon if nodes == 1 => Disaster::Rebuild,
+        Disaster::Majority if nodes == 1 => Disaster::MajorityAndRegistry,
         disaster => disaster,
     };
     let survivor = world.draw(|rng| rng.between(1, nodes.into())) as u32;
@@ -123,7 +124,6 @@ async fn strike(world: &Rc<World>, shard: ShardId, kinds: &[Disaster]) {
     }
     for _ in 0..CHECKS_MAX {
         if world.at(shard, |cluster| may_strike(cluster, disaster, survivor)) {
-            world.at(shard, |cluster| cluster.machines.needs_survivor = kinds == WITH_SURVIVOR);
             return destroy(world, shard, disaster, survivor);
         }
         world.sleep(CHECK_INTERVAL).await;
@@ -137,20 +137,20 @@ fn may_strike(cluster: &Cluster, disaster: Disaster, survivor: u32) -> bool {
     let Some(registry) = machines.registry().filter(|_| machines.is_settled()) else {
         return false;
     };
-    let Condition::Intact { since } = cluster.condition else { return false };
-    // The survivor may lag, but belongs to the current history of the shard.
+    if cluster.condition != Condition::Intact {
+        return false;
+    }
+    // The survivor may lag, but knows the shard map.
     let driver = machines.steady_driver(survivor);
     let store = driver.and_then(Driver::store);
-    let has_survivor = store.is_some_and(|store| {
-        store.applied().epoch >= since && store.shard_id().is_some() && !store.awaits_map()
-    });
+    let has_survivor = store.is_some_and(|store| store.shard_id().is_some() && !store.awaits_map());
     let members = registry.members();
     let is_member = machines.hosts[&survivor].node().is_some_and(|node| members.contains(node));
     match disaster {
-        Disaster::Rebuild => has_survivor,
+        Disaster::MajorityAndRegistry => has_survivor,
         // One of two members would continue without an operator.
-        Disaster::Abandon => has_survivor && (!is_member || members.len() > 2),
-        Disaster::AbandonAll => registry.settings.shard.is_some(),
+        Disaster::Majority => has_survivor && (!is_member || members.len() > 2),
+        Disaster::AllNodes => registry.settings.shard.is_some(),
         Disaster::Gone => true,
     }
 }
@@ -158,27 +158,26 @@ fn may_strike(cluster: &Cluster, disaster: Disaster, survivor: u32) -> bool {
 fn destroy(world: &World, shard: ShardId, disaster: Disaster, survivor: u32) {
     world.log(|| format!("{shard}: disaster {disaster:?}"));
     let name = world.at(shard, |cluster| {
-        let machines = &mut cluster.machines;
-        cluster.condition = Condition::Lost { after: machines.checks.epochs.newest() };
-        match disaster {
-            Disaster::Rebuild => {
-                machines.lose_machines_and_rebuild(survivor);
-                "rebuild"
-            }
-            Disaster::Abandon => {
-                machines.lose_nodes_and_abandon(Some(survivor));
-                "abandon-data"
-            }
-            Disaster::AbandonAll => {
-                machines.lose_nodes_and_abandon(None);
-                "abandon-data without a survivor"
-            }
+        let nodes = match disaster {
+            Disaster::MajorityAndRegistry | Disaster::Majority => LostNodes::AllBut(survivor),
+            Disaster::AllNodes => LostNodes::All,
             Disaster::Gone => {
-                machines.switch_off();
+                cluster.machines.switch_off();
                 cluster.condition = Condition::Gone;
-                "shard gone"
+                return "shard gone";
             }
+        };
+        let loss = crate::world::Disaster {
+            nodes,
+            loses_servers: disaster == Disaster::MajorityAndRegistry,
+        };
+        cluster.condition = Condition::Lost(cluster.machines.plan.cluster);
+        cluster.machines.suffer(loss, Manner::Careful);
+        if loss.loses_servers {
+            // The checkers expect no more commits from the lost cluster.
+            cluster.machines.kill(survivor, false);
         }
+        loss.name()
     });
     world.state().figures.fault(name);
     world.check_condition(shard);

@@ -63,8 +63,7 @@ impl Operator {
     pub(super) async fn jump_past(&self, shard: ShardId, old: Revision) {
         let world = &self.0.world;
         let old = old.max(world.at(shard, |cluster| cluster.store.revision()));
-        let by_gap = Revision(old.0 + jump::REVISION_GAP);
-        let revision = jump::by_clock(old, time_of_day(world.now())).unwrap_or(by_gap);
+        let revision = jump::past(old, time_of_day(world.now())).revision;
         self.insist(shard, Command::SkipTo { revision }).await;
     }
 
@@ -128,7 +127,9 @@ impl Operator {
         };
         self.insist(ShardId::FIRST, add).await;
         let map = self.status(ShardId::FIRST).unwrap_or_default().map;
-        for other in world.live_shards().into_iter().filter(|it| map.shards.contains_key(it)) {
+        // A recovered shard gets no map until `shard resume` has put it in the place of its predecessor.
+        let is_in_map = |it: &ShardId| map.cluster_of(*it) == Some(world.cluster_id(*it));
+        for other in world.live_shards().into_iter().filter(is_in_map) {
             self.wait_until(|| self.status(other).is_some_and(|it| it.map.last >= shard)).await;
             let committed = world.at(other, |cluster| cluster.store.applied());
             self.wait_until(|| world.at(other, |cluster| cluster.is_on_all_nodes(committed))).await;

@@ -155,6 +155,7 @@ impl Plan {
             fault_gap_ms: 0,
             away_ms: rng.one_of(&[50, 500]),
             faults: FAULTS.to_vec(),
+            has_disaster: false,
             think_ms: 0,
         }
     }

@@ -10,7 +10,7 @@ use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::ids::{Epoch, Revision, ShardId};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
-use quorate_shards::recovery::resume::{Obstacle, Plan, Statuses, Step, next_step};
+use quorate_shards::recovery::resume::{Obstacle, Plan, Statuses, Step, next_step, succession};
 
 use super::cluster::Condition;
 use super::operator::{Operator, RETRY_PAUSE};
@@ -56,7 +56,7 @@ impl Rescue {
 
     /// Waits until every shard that is not gone has a coordinator again. Returns whether a shard must be resumed.
     pub(super) async fn is_needed(&self) -> bool {
-        let is_lost = |shard| matches!(self.condition(shard), Condition::Lost { .. });
+        let is_lost = |shard| matches!(self.condition(shard), Condition::Lost(_));
         self.operator.wait_until(|| !self.world.shards().into_iter().any(is_lost)).await;
         self.condition(ShardId::FIRST) == Condition::Gone
             || !self.suspended().is_empty()
@@ -69,6 +69,7 @@ impl Rescue {
         if self.condition(ShardId::FIRST) == Condition::Gone {
             self.replace_first().await;
         }
+        self.admit_successors().await;
         let suspended = self.suspended();
         let gone = self.gone();
         let id = match suspended.first() {
@@ -126,6 +127,22 @@ impl Rescue {
         join_all(others.map(|shard| self.operator.send(shard, relocate.clone()))).await;
     }
 
+    /// Puts the recovered clusters into the maps that still have their predecessors.
+    async fn admit_successors(&self) {
+        let world = &self.world;
+        for holder in world.live_shards() {
+            for shard in world.live_shards() {
+                let status = self.operator.status(holder).unwrap_or_default();
+                if let Some(command) =
+                    succession(&status, shard, &world.site(shard), &world.lineage(shard))
+                    && self.operator.send(holder, command).await.is_ok()
+                {
+                    world.count("successor admitted");
+                }
+            }
+        }
+    }
+
     async fn resume(&self, id: ShardId, gone: &[ShardId]) {
         let (plan, statuses) = self.agree_on_plan(id, gone).await;
         self.world.log(|| format!("{id} is to be resumed without {gone:?}: {plan:?}"));
@@ -158,6 +175,7 @@ impl Rescue {
         let mut last = None;
         loop {
             let earlier = last.take();
+            self.admit_successors().await;
             let survey = self.survey(gone).await;
             let Some(statuses) = survey.ok().filter(|it| it.contains_key(&id)) else {
                 self.world.sleep(RETRY_PAUSE).await;

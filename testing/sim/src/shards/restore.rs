@@ -1,4 +1,4 @@
-//! Backups, and restores of one shard. The steps are those of `quorate backup` and `quorate restore --shard`.
+//! Backups, and restores of one shard. The steps are those of `quorate backup` and `quorate import --shard`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use quorate_client::Error;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Compare, Item, Operation, Put, Range, Relation, Target, Txn};
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
+use quorate_protocol::time::Millis;
 
 use super::operator::{Operator, RETRY_PAUSE};
 use super::workload::Client;
@@ -14,6 +15,9 @@ use super::world::World;
 
 /// The number of attempts at a backup or a restore. Either can fail while faults are injected.
 const TRIES: u32 = 3;
+
+/// A simulated client may pause for many seconds between pages. The operator then does without a backup.
+const BACKUP_TIME_MAX: Millis = Millis(3_000);
 
 /// All keys at one moment.
 #[derive(Default)]
@@ -27,7 +31,8 @@ async fn connect(world: &Rc<World>) -> Option<Client> {
 
 impl Backup {
     pub(super) async fn take(world: &Rc<World>) -> Option<Self> {
-        connect(world).await?.list(Range::all()).await.ok().map(Self)
+        let list = async { connect(world).await?.list(Range::all()).await.ok().map(Self) };
+        world.executor.until(world.now() + BACKUP_TIME_MAX, list).await?
     }
 
     /// Writes the keys that a shard owns now. Either overwrites existing keys, or keeps them.

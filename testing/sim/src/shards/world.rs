@@ -8,6 +8,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError, Range, ShardCommand};
 use quorate_protocol::entry::TokenId;
 use quorate_protocol::ids::{ClusterId, ShardId};
+use quorate_protocol::lineage::Lineage;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
@@ -15,7 +16,7 @@ use quorate_store::ApplyResult;
 use serde::Serialize;
 
 use super::check::{ChangeId, Checks, Executed, Stores, Verdict, require};
-use super::cluster::{Cluster, Committed, Condition};
+use super::cluster::{Cluster, Committed, Condition, Followed};
 use super::executor::{Executor, Sleep};
 use super::plan::Plan;
 use crate::check::Violation;
@@ -112,6 +113,11 @@ impl World {
 
     pub(super) fn cluster_id(&self, shard: ShardId) -> ClusterId {
         self.state().cluster_ids[&shard]
+    }
+
+    /// Returns the predecessors of a shard's cluster.
+    pub(super) fn lineage(&self, shard: ShardId) -> Lineage {
+        self.at(shard, |cluster| cluster.machines.plan.settings.lineage.clone())
     }
 
     /// Returns the site of a shard: three machines, with addresses of a realistic length. The addresses change when
@@ -252,12 +258,20 @@ impl World {
             self.judge(Err(Violation { checker, what: format!("{shard}: {what}") }));
             return None;
         }
-        while let Some(committed) = self.at(shard, Cluster::follow) {
-            self.check_entry(shard, committed);
+        while let Some(followed) = self.at(shard, Cluster::follow) {
+            match followed {
+                Followed::Entry(committed) => self.check_entry(shard, *committed),
+                Followed::Recovered(source) => {
+                    let (id, first) =
+                        self.at(shard, |it| (it.machines.plan.cluster, it.store.applied()));
+                    self.state().cluster_ids.insert(shard, id);
+                    self.checks(|checks| checks.recovered(shard, source, first));
+                }
+            }
         }
-        if let Some(since) = self.at(shard, |cluster| cluster.reopened_in()) {
-            self.log(|| format!("{shard} accepts requests again in epoch {since}"));
-            self.at(shard, |cluster| cluster.condition = Condition::Intact { since });
+        if self.at(shard, |cluster| cluster.has_reopened()) {
+            self.log(|| format!("{shard} accepts requests again"));
+            self.at(shard, |cluster| cluster.condition = Condition::Intact);
             self.check_condition(shard);
         }
         Some(shard)

@@ -2,7 +2,7 @@
 
 use quorate_node::core::event::Event;
 use quorate_node::driver::{self, Input};
-use quorate_protocol::ids::{DiskId, NodeId};
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::source::SourceRequest;
@@ -107,7 +107,13 @@ impl World {
         self.next_call += 1;
         // An unanswered heartbeat needs no timeout, because another heartbeat follows anyway.
         let is_awaited = !matches!(then, Purpose::Nothing | Purpose::Beat(_));
-        let context = Context { call, caller, then, is_awaited };
+        let cluster = match caller.end {
+            Endpoint::Client(client) => self.connections.get(client).and_then(|it| it.cluster),
+            end @ Endpoint::Observer(_) => self.cluster_at(end),
+            // The processes of a predecessor have ended.
+            Endpoint::Host(_) | Endpoint::ServerHost(_) => None,
+        };
+        let context = Context { call, caller, then, cluster, is_awaited };
         if is_awaited {
             self.open.insert(call, (context.clone(), to));
             let failure = CommandError::TimedOut;
@@ -139,6 +145,14 @@ impl World {
             Endpoint::Observer(_) | Endpoint::Client(_) => return None,
         };
         directory.get(&node).map(|known| known.disk_id)
+    }
+
+    /// Returns the cluster that a process says it belongs to. An empty observer has none.
+    pub(super) fn cluster_at(&self, end: Endpoint) -> Option<ClusterId> {
+        match end {
+            Endpoint::Observer(observer) => self.observers[&observer].driver.as_ref()?.cluster(),
+            _ => Some(self.plan.cluster),
+        }
     }
 
     fn life(&self, end: Endpoint) -> u64 {
@@ -196,6 +210,9 @@ impl World {
             && disk_id.is_some_and(|disk_id| disk_id != self.hosts[&host].disk_id())
         {
             return self.send_failure(context, to, CommandError::Lost);
+        }
+        if context.cluster.zip(self.cluster_at(to)).is_some_and(|(ours, theirs)| ours != theirs) {
+            return self.send_failure(context, to, CommandError::OtherCluster);
         }
         // Assign a new id, because a real shell numbers calls as they arrive. A duplicated request therefore becomes a
         // separate call.
@@ -381,7 +398,9 @@ impl World {
     ) {
         let silence = |failure| match failure {
             CommandError::Refused => Silence::NoListener,
-            CommandError::Lost | CommandError::TimedOut => Silence::Timeout,
+            CommandError::Lost | CommandError::TimedOut | CommandError::OtherCluster => {
+                Silence::Timeout
+            }
         };
         let event = match (then, outcome) {
             (Purpose::Asked(ask), outcome) => {

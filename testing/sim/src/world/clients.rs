@@ -38,6 +38,9 @@ pub(crate) enum ClientDue {
 /// A client's state machine, and the state of its shell.
 pub(super) struct Connection {
     core: Core,
+    given: Vec<Address>,
+    /// The cluster that the state machine has identified.
+    pub(super) cluster: Option<ClusterId>,
     /// The earliest timer that is scheduled.
     timer_at: Option<Moment>,
     calls: BTreeMap<CallId, Call>,
@@ -57,14 +60,14 @@ struct Call {
 impl Connection {
     fn new(client: usize, given: Vec<Address>, rng: &mut SeededRng) -> Self {
         let core = Core::new(Config {
-            given,
+            given: given.clone(),
             cluster: None,
             own_node: None,
             client: ClientId(client as u128 + 1),
             rng: SeededRng::new(rng.next_u64()),
         });
         let break_percent = rng.one_of(&[0, 3, 15]);
-        Self { core, timer_at: None, calls: BTreeMap::new(), break_percent }
+        Self { core, given, cluster: None, timer_at: None, calls: BTreeMap::new(), break_percent }
     }
 }
 
@@ -167,7 +170,7 @@ impl World {
                 // Simulated connections are direct.
                 Effect::SuspectRelay(_) => {}
                 Effect::Find { to, deadline, .. } => self.client_finds(client, to, deadline),
-                Effect::Identify(cluster) => assert_eq!(cluster, self.plan.cluster),
+                Effect::Identify(cluster) => self.connections[client].cluster = Some(cluster),
                 Effect::Finish(id, outcome) => {
                     let lane = self.with_client(client, |it, env| it.receive(id, outcome, env));
                     let think_ms = self.plan.think_ms;
@@ -290,7 +293,16 @@ impl World {
                 connection::Event::Answered(call, answer)
             }
             Purpose::Discovery(address) => {
-                let outcome = outcome.map_err(|error| failure(error, true));
+                // If nothing was left of the client's cluster, this stands for a restart of the application.
+                let is_successor = self.connections[client].given.contains(&address)
+                    && self.cluster_at(from) == Some(self.plan.cluster)
+                    && self.connections[client].cluster != Some(self.plan.cluster);
+                let outcome = outcome.map_err(|error| match error {
+                    CommandError::OtherCluster if is_successor => {
+                        Failure::Succeeded(self.plan.cluster)
+                    }
+                    error => failure(error, true),
+                });
                 connection::Event::Found(address, outcome.and_then(|it| self.found(from, it)))
             }
             other => unreachable!("no client calls for {other:?}"),
@@ -310,7 +322,7 @@ impl World {
         };
         let cluster = match from {
             Endpoint::Host(host) if self.hosts[&host].node().is_none() => ClusterId::default(),
-            _ => self.plan.cluster,
+            _ => self.cluster_at(from).unwrap_or_default(),
         };
         Ok(FindAnswer { cluster, is_node: true, info })
     }
@@ -333,7 +345,9 @@ impl World {
             let process = world.hosts.get(&host)?.process.as_ref()?;
             Some(process.driver.node().replica().applied())
         };
-        let Some(before) = applied(self) else { return };
+        // A recovery has restarted the gateway too.
+        let is_current = entry_id.index > self.checks.applied.current().first.index;
+        let Some(before) = applied(self).filter(|_| is_current) else { return };
         let life = self.hosts[&host].life;
         self.when_awake(host, life, Due::Committed { host, entry_id }, |world| {
             world.with(host, |process, checks, now, _| {
@@ -360,6 +374,7 @@ pub(super) fn kv_response(response: Response) -> KvResponse {
 pub(super) fn failure(error: CommandError, is_late: bool) -> Failure {
     match error {
         CommandError::Refused => Failure::NotSent("refused".to_owned()),
+        CommandError::OtherCluster => Failure::Rejected("another cluster".to_owned()),
         CommandError::TimedOut if is_late => Failure::TimedOut("timed out".to_owned()),
         CommandError::TimedOut | CommandError::Lost => Failure::Lost("lost".to_owned()),
     }

@@ -1,17 +1,48 @@
-//! Losses of data that only an operator can recover from, for a simulation that embeds the cluster.
+//! Losses of data that only an operator can recover from.
 
 use quorate_node::driver::Driver;
 
+use super::recovery::{Manner, Recovery};
 use super::{Due, World};
+use crate::message::Endpoint;
 use crate::rng::RngExt;
+
+/// The disks that are lost at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Disaster {
+    pub(crate) nodes: LostNodes,
+    pub(crate) loses_servers: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LostNodes {
+    None,
+    /// Each node loses its disk with a probability of one half.
+    Some,
+    AllBut(u32),
+    All,
+}
+
+impl Disaster {
+    pub(crate) fn name(self) -> &'static str {
+        match (self.nodes, self.loses_servers) {
+            (LostNodes::None, false) => "forced recovery",
+            (LostNodes::None, true) => "registry lost",
+            (LostNodes::Some, _) => "some nodes lost",
+            (LostNodes::AllBut(_), false) => "majority lost",
+            (LostNodes::AllBut(_), true) => "majority and registry lost",
+            (LostNodes::All, false) => "all nodes lost",
+            (LostNodes::All, true) => "everything lost",
+        }
+    }
+}
 
 impl World {
     /// Returns whether the registry has durably agreed on one view, and no operator is recovering the cluster.
     pub(crate) fn is_settled(&self) -> bool {
-        let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
         let has_one_view =
             self.registry().is_some_and(|state| state.active.is_some() && state.proposed.is_none());
-        !is_busy && has_one_view && self.registry_is_durable() && self.fingerprints_agree()
+        self.recovery.is_none() && has_one_view && self.registry_is_durable()
     }
 
     /// Returns the driver of a node that runs normally, and will continue to do so.
@@ -22,20 +53,73 @@ impl World {
         (is_steady && !driver.node().replica().is_copying()).then_some(driver)
     }
 
-    /// Loses the disks of all nodes except `survivor`. The operator then runs `abandon-data`.
-    pub(crate) fn lose_nodes_and_abandon(&mut self, survivor: Option<u32>) {
-        self.abandoning = self.registry().map(|state| state.incarnation);
-        self.lose_nodes_except(survivor);
-        self.net.heal();
-        let after_ms = self.rng.between(1, 300);
-        self.after_ms(after_ms, Due::Abandon);
+    /// The first part of [`Fault::Disaster`](crate::fault::Fault::Disaster): takes a backup, and usually isolates a node
+    /// that may survive, so that it lags.
+    pub(super) fn prepare_disaster(&mut self, host: u32) -> bool {
+        if self.recovery.is_some() {
+            return false;
+        }
+        self.back_up(host);
+        if self.rng.percent(70) {
+            self.isolate(Endpoint::Host(host));
+        }
+        let survives = LostNodes::AllBut(host);
+        let nodes = self.rng.one_of(&[
+            LostNodes::None,
+            LostNodes::Some,
+            survives,
+            survives,
+            survives,
+            LostNodes::All,
+        ]);
+        let disaster = Disaster { nodes, loses_servers: self.rng.percent(50) };
+        let after_ms = self.rng.between(1, 600);
+        self.after_ms(after_ms, Due::Disaster(disaster));
+        true
     }
 
-    /// Loses the disks of all servers, and of all nodes except `survivor`. The operator then runs `rebuild`.
-    pub(crate) fn lose_machines_and_rebuild(&mut self, survivor: u32) {
-        self.lose_nodes_except(Some(survivor));
-        assert!(self.lose_registry(), "the cluster is settled");
-        self.kill(survivor, false);
-        self.net.heal();
+    /// The second part of that fault.
+    pub(super) fn disaster_strikes(&mut self, disaster: Disaster) {
+        if self.healed || self.recovery.is_some() {
+            return;
+        }
+        self.figures.fault(disaster.name());
+        let is_forced = disaster == Disaster { nodes: LostNodes::None, loses_servers: false };
+        self.suffer(disaster, Manner::Hasty { is_forced });
+    }
+
+    /// Destroys the disks. The operator then runs `quorate recover`.
+    pub(crate) fn suffer(&mut self, disaster: Disaster, manner: Manner) {
+        let now = self.scheduler.now();
+        self.checks.trace.log(|| format!("{now} {disaster:?}"));
+        self.damaged = Some(self.frontier());
+        self.damages += 1;
+        for host in 1..=self.hosts.len() as u32 {
+            let is_lost = match disaster.nodes {
+                LostNodes::None => false,
+                LostNodes::Some => self.rng.percent(50),
+                LostNodes::AllBut(survivor) => host != survivor,
+                LostNodes::All => true,
+            };
+            if is_lost {
+                self.kill(host, true);
+                let Self { hosts, rng, .. } = self;
+                hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
+            }
+        }
+        for server_id in (1..=self.plan.server_count).filter(|_| disaster.loses_servers) {
+            self.kill_server(server_id, 5);
+            let Self { servers, rng, plan, .. } = self;
+            servers
+                .get_mut(&server_id)
+                .expect("servers are never removed")
+                .lose_disk(plan.cluster, rng);
+        }
+        if manner == Manner::Careful || self.rng.percent(80) {
+            self.net.heal();
+        }
+        self.recovery = Some(Recovery::new(manner));
+        let after_ms = self.rng.between(1, 600);
+        self.after_ms(after_ms, Due::Recover);
     }
 }

@@ -72,7 +72,7 @@ impl World {
     /// Replaces a server's disk, provided that all other servers have the newest state. Like the nodes, the registry
     /// tolerates data loss only on a minority.
     fn wipe_server(&mut self) -> bool {
-        if self.plan.server_count < 3 || !self.may_wipe_server() {
+        if self.plan.server_count < 3 || !self.may_wipe_server() || self.recovery.is_some() {
             return false;
         }
         let server_id = self.random_server();
@@ -93,7 +93,7 @@ impl World {
         let Some(state) = self.registry() else { return false };
         let Some(view) = &state.active else { return false };
         let settled = self.registry_is_durable()
-            && self.abandoning.is_none()
+            && self.recovery.is_none()
             && state.proposed.is_none()
             && state.directory.values().all(|it| !it.lost_data && !it.removed);
         let since = self.damaged.unwrap_or_default();
@@ -199,10 +199,9 @@ impl World {
             | Fault::ServerPause
             | Fault::SlowServerDisk
             | Fault::ServerWipe
-            | Fault::RegistryLoss
             | Fault::RemoveServer
             | Fault::ServerCut => self.inject_server_fault(fault),
-            Fault::AbandonData => self.isolate_survivor(host),
+            Fault::Disaster => self.prepare_disaster(host),
             Fault::Join => self.join(),
             Fault::HandOver => self.hand_over(host),
             Fault::Operate => self.operate(),
@@ -265,7 +264,6 @@ impl World {
                 self.remove_server(server_id)
             }
             Fault::ServerWipe => self.wipe_server(),
-            Fault::RegistryLoss => self.lose_registry(),
             Fault::ServerCut => {
                 let server = Endpoint::ServerHost(self.random_server());
                 for other in self.ends() {
@@ -345,7 +343,6 @@ impl World {
     /// Restores the disk of a host from its copy, provided that the registry's durable floor will reveal the loss.
     fn roll_back_disk(&mut self, host: u32) -> bool {
         let durable = self.checks.copies.registry.as_ref().zip(self.hosts[&host].node());
-        let durable = durable.filter(|(_, node)| self.checks.spec.has_floor(*node));
         let known = durable.and_then(|(state, node)| state.directory.get(&node));
         let floor = known.map(|known| known.floor).unwrap_or_default();
         self.kill(host, true) && self.host(host).restore_image(floor)

@@ -19,8 +19,13 @@ const RECOVERY_MS: u64 = 120_000;
 impl World {
     /// Takes down or partitions a minority of the machines, and waits until a new change is acknowledged.
     pub(super) fn run_with_majority(&mut self) -> Option<Violation> {
-        if self.rebuilding.is_some() || self.abandoning.is_some() {
-            return None;
+        let deadline = self.scheduler.now() + Millis(RECOVERY_MS);
+        if let Some(wrong) = self.run_until(deadline, |world| world.recovery.is_none()) {
+            return Some(wrong);
+        }
+        if self.recovery.is_some() {
+            let what = format!("no recovery in {RECOVERY_MS} ms: {}", self.describe());
+            return Some(Violation { checker: "recovery", what });
         }
         let minority: Vec<_> = [self.spare_hosts(), self.spare_servers()].concat();
         for end in &minority {
@@ -65,7 +70,7 @@ impl World {
         let copies = &self.checks.copies;
         let Some(state) = copies.registry.as_ref() else { return Vec::new() };
         // Take no machine down in these cases. With `one_copy`, the guarantee covers a majority of the members, not of
-        // the machines. Without an active view, the cluster needs the node with the most data to form one.
+        // the machines. Without an active view, the machines have not formed a cluster yet.
         let may_lose_data = !self.removed.is_empty() || !self.fingerprints_agree();
         if !copies.is_enabled || state.active.is_none() || may_lose_data {
             return Vec::new();
@@ -81,7 +86,6 @@ impl World {
             });
             known.is_some_and(|known| !known.lost_data && replica.position() >= known.floor)
                 && !replica.lost_data()
-                && replica.incarnation() == state.incarnation
                 && has_recovered
         };
         let sound: Vec<_> = copies.machines.iter().copied().filter(is_sound).collect();

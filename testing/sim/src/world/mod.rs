@@ -2,7 +2,7 @@
 //!
 //! A run has three phases:
 //!
-//! 1. Faults are injected while clients work.
+//! 1. Faults are injected while clients work. Most runs have a disaster, from which an operator recovers.
 //! 2. The cluster must become available with a bare majority.
 //! 3. All faults end, and the cluster must recover fully within a time limit: every node is a member, a coordinator is
 //!    active, and all nodes and observers have the same state. Each client then reads every key once more, so that the
@@ -21,6 +21,7 @@ mod moves;
 mod net;
 mod observers;
 mod operator;
+mod recovery;
 mod wrong_requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +32,10 @@ use quorate_node::driver::{Driver, Input};
 use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{DiskId, Incarnation, Index};
+use quorate_protocol::ids::{ClusterId, DiskId, Index};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::state::State;
 use quorate_server::member::RegistryMember;
@@ -44,18 +46,22 @@ use crate::client::Client;
 use crate::fault::Fault;
 use crate::figures::Figures;
 use crate::host::Host;
+use crate::host::data::Data;
 use crate::message::{
     CallId, Caller, CommandError, Endpoint, OutsideOutcome, Purpose, Request, Response,
 };
 use crate::observer::Observer;
 use crate::plan::Plan;
+use crate::rng::RngExt as _;
 use crate::scheduler::Scheduler;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
 use crate::world::clients::{ClientDue, Connection};
 use crate::world::observers::ObserverDue;
-use crate::world::operator::Rebuilding;
+use crate::world::recovery::Recovery;
+pub(crate) use disasters::{Disaster, LostNodes};
 pub(crate) use net::Net;
+pub(crate) use recovery::Manner;
 
 const TICK_MS: u64 = 20;
 const SERVER_TICK_MS: u64 = 40;
@@ -140,15 +146,12 @@ pub(crate) enum Due {
     ServerStart {
         server_id: u32,
     },
-    Rebuild,
     AddServers,
     ReplaceMachine {
         host: u32,
     },
-    LoseMajority {
-        survivor: u32,
-    },
-    Abandon,
+    Disaster(Disaster),
+    Recover,
     Observer {
         observer: u32,
         life: u64,
@@ -166,6 +169,8 @@ pub(crate) struct Context {
     pub(crate) call: CallId,
     pub(crate) caller: Caller,
     pub(crate) then: Purpose,
+    /// The cluster that a client or an observer expects in the handshake.
+    pub(crate) cluster: Option<ClusterId>,
     /// Whether the caller is notified of a failure.
     pub(crate) is_awaited: bool,
 }
@@ -194,12 +199,11 @@ pub(crate) struct World {
     pub(crate) damages: u64,
     /// The applied index of the last node whose fingerprint was flipped, at the time of the flip.
     fingerprint_flipped_at: Option<Index>,
-    /// The registry is lost, and the operator is rebuilding it.
-    pub(crate) rebuilding: Option<Rebuilding>,
-    /// A majority of the nodes is lost, and the operator is abandoning this incarnation.
-    pub(crate) abandoning: Option<Incarnation>,
-    /// The operator must not give up the survivor, because it may have the only copy of the shard map.
-    pub(crate) needs_survivor: bool,
+    /// The operator is dealing with a disaster.
+    recovery: Option<Recovery>,
+    backup: Option<Data>,
+    /// The settings with which each cluster of the run has started.
+    pub(crate) first_settings: BTreeMap<ClusterId, Settings>,
     /// The machines that the operator removed and whose node processes have not exited yet.
     pub(crate) removed: BTreeSet<u32>,
     /// The number of times that the operator removed a registry member.
@@ -251,6 +255,11 @@ impl World {
             world.start_client(client);
         }
         world.after_ms(700, Due::Fault);
+        if world.plan.has_disaster {
+            let after_ms = world.rng.between(700, world.plan.faults_ms - 700);
+            let host = world.random_host();
+            world.after_ms(after_ms, Due::Strike { fault: Fault::Disaster, host });
+        }
         for observer in 1..=world.plan.observers {
             let start_ms = world.rng.below(1_000);
             world.after_ms(start_ms, Due::ObserverStart { observer });
@@ -268,7 +277,7 @@ impl World {
         mut rng: SeededRng,
         trace: Trace,
     ) -> Self {
-        let checks = Checks { trace, ..Checks::default() };
+        let checks = Checks::new(&plan, trace);
         let hosts: BTreeMap<u32, Host> =
             (1..=plan.nodes).map(|host| (host, Host::new(host, &plan, &mut rng))).collect();
         let mut world = Self {
@@ -289,9 +298,9 @@ impl World {
             damaged: None,
             damages: 0,
             fingerprint_flipped_at: None,
-            rebuilding: None,
-            abandoning: None,
-            needs_survivor: false,
+            recovery: None,
+            backup: None,
+            first_settings: BTreeMap::from([(plan.cluster, plan.settings.clone())]),
             removed: BTreeSet::new(),
             removed_servers: 0,
             kept_down: BTreeSet::new(),
@@ -309,13 +318,6 @@ impl World {
             rng,
         };
         world.advance_to(now);
-        world.checks.leases.is_enabled = world.plan.has_steady_clocks();
-        world.checks.applied.checks_revisions = world.plan.has_steady_clocks()
-            && world.plan.knows_time_of_day
-            && !world.plan.faults.contains(&Fault::WallClockJump);
-        world.checks.observers.checks_ages = world.plan.has_steady_clocks();
-        world.checks.copies.is_enabled = !world.plan.settings.one_copy;
-        world.checks.copies.machines.extend(1..=world.plan.founders);
         for server_id in 1..=world.plan.server_count {
             world.start_server(server_id);
         }
@@ -357,7 +359,7 @@ impl World {
             self.figures.count("setting changed");
         }
         self.compare_states();
-        self.checks.end(|| Store::with_limits(self.plan.session_limits), &mut self.figures);
+        self.checks.end(&mut self.figures);
         self.violation()
     }
 
@@ -481,11 +483,10 @@ impl World {
             Due::Amnesia { .. } => {}
             Due::Start { host } => self.start(host),
             Due::ServerStart { server_id } => self.start_server(server_id),
-            Due::Rebuild => self.rebuild(),
             Due::AddServers => self.add_servers(),
             Due::ReplaceMachine { host } => self.finish_replacement(host),
-            Due::LoseMajority { survivor } => self.lose_majority(survivor),
-            Due::Abandon => self.abandon(),
+            Due::Disaster(disaster) => self.disaster_strikes(disaster),
+            Due::Recover => self.recover(),
             Due::Observer { observer, life, due } => self.observer_due(observer, life, due),
             Due::ObserverStart { observer } => self.start_observer(observer),
             Due::ObserverFault => self.observer_fault(),

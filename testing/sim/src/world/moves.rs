@@ -27,9 +27,9 @@ impl World {
         if !self.move_machine(host) {
             return false;
         }
-        let Self { hosts, servers, rng, .. } = self;
+        let Self { hosts, servers, rng, plan, .. } = self;
         hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
-        servers.get_mut(&host).expect("servers are never removed").lose_disk(rng);
+        servers.get_mut(&host).expect("servers are never removed").lose_disk(plan.cluster, rng);
         self.host(host).is_replacing = true;
         self.after_ms(1, Due::ReplaceMachine { host });
         true

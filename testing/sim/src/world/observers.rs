@@ -108,7 +108,14 @@ impl World {
         then: &Purpose,
         outcome: Result<Response, CommandError>,
     ) {
+        if matches!(outcome, Err(CommandError::OtherCluster)) && self.rng.percent(30) {
+            // The keeper has found the successor, and retires the data.
+            self.end_observer(observer, false);
+            self.observer(observer).disk = Disk::default();
+            return self.figures.count("observer retired");
+        }
         let outcome = outcome.map_err(|failure| match failure {
+            CommandError::OtherCluster => CallFailed::Rejected("another cluster".to_owned()),
             CommandError::Refused => CallFailed::NotSent("refused".to_owned()),
             _ => CallFailed::Unanswered(format!("{failure:?}")),
         });

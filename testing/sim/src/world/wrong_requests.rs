@@ -69,8 +69,6 @@ fn of_members(view: &View) -> Vec<RegistryRequest> {
 fn of_operator(state: &State) -> Vec<RegistryRequest> {
     let listed = || state.servers.first().cloned().unwrap_or_default();
     let replace = |old, new| AdminCommand::ReplaceServer { old, new };
-    let &State { cluster, incarnation, .. } = state;
-    let epoch = state.newest.epoch;
     let commands = [
         AdminCommand::DrainNode { node: UNKNOWN_NODE, to: None },
         AdminCommand::RemoveMachine {
@@ -79,13 +77,6 @@ fn of_operator(state: &State) -> Vec<RegistryRequest> {
         },
         AdminCommand::AddServer { address: listed() },
         AdminCommand::AddServer { address: "h100:1".to_owned() },
-        AdminCommand::Rebuild {
-            cluster,
-            incarnation,
-            epoch,
-            nodes: Vec::new(),
-            revoked: Vec::new(),
-        },
         replace(listed(), listed()),
         replace("h100:1".to_owned(), "h101:1".to_owned()),
     ];

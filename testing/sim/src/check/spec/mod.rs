@@ -18,11 +18,11 @@ mod servers;
 use quorate_node::core::effect::Effect;
 use quorate_node::core::event::Event;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Incarnation, NodeId};
+use quorate_protocol::ids::NodeId;
 use quorate_server::core::state::State;
 use quorate_server::member::RegistryMember;
 use quorate_server::member::record::{Record, Step};
-use quorate_spec::cluster::{Action, Entry};
+use quorate_spec::cluster::Action;
 
 use super::FirstViolation;
 use model::Model;
@@ -53,11 +53,6 @@ impl Spec {
         self.model.actions + self.servers.actions
     }
 
-    /// Whether a coordinator has reported the node's floor. Floors that were set by a recovery guarantee nothing.
-    pub(crate) fn has_floor(&self, node: NodeId) -> bool {
-        self.model.node(node).is_ok_and(|node| self.model.cluster.nodes[node].floor != Entry::ZERO)
-    }
-
     pub(crate) fn server_started(&mut self, record: &Record) {
         self.servers.started(record);
     }
@@ -79,14 +74,15 @@ impl Spec {
         self.check(|spec| spec.registry.decided(&mut spec.model, step, state));
     }
 
-    pub(crate) fn registry_lost(&mut self) {
-        self.registry.lost();
-        self.servers = Servers::default();
-    }
-
-    /// Called when the operator asks to abandon this incarnation.
-    pub(crate) fn may_abandon(&mut self, incarnation: Incarnation) {
-        self.registry.may_abandon(incarnation);
+    /// Starts anew with the cluster that a recovery has founded.
+    pub(super) fn recovered(&mut self, step: Step, state: &State) {
+        let actions = self.actions();
+        *self = Self {
+            model: Model::recovered(state),
+            servers: Servers::recovered(step, state),
+            ..Self::default()
+        };
+        self.model.actions = actions;
     }
 
     pub(crate) fn node_started(&mut self, start: &Start) {

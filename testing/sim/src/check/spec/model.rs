@@ -1,11 +1,12 @@
 //! The state of the specification, which numbers nodes and epochs without gaps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_node::log::Meta;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, Epoch, NodeId, ProcessId};
 use quorate_protocol::view::Members;
+use quorate_server::core::state::State;
 use quorate_spec::Set;
 use quorate_spec::cluster::{Action, Cluster, Disk, Entry};
 
@@ -17,10 +18,6 @@ pub(super) struct Model {
     pub(super) epochs: BTreeMap<Epoch, usize>,
     /// The disk of each node, according to the registry.
     pub(super) disks: BTreeMap<NodeId, DiskId>,
-    /// The position of each node at the last rebuild.
-    pub(super) rebuilt: BTreeMap<NodeId, EntryId>,
-    /// The nodes whose newest process has started without a state.
-    pub(super) stateless: BTreeSet<NodeId>,
     /// The newest process on each disk.
     pub(super) processes: BTreeMap<DiskId, ProcessId>,
 }
@@ -33,14 +30,23 @@ impl Default for Model {
             nodes: BTreeMap::new(),
             epochs: BTreeMap::from([(Epoch(0), 0)]),
             disks: BTreeMap::new(),
-            rebuilt: BTreeMap::new(),
-            stateless: BTreeSet::new(),
             processes: BTreeMap::new(),
         }
     }
 }
 
 impl Model {
+    pub(super) fn recovered(state: &State) -> Self {
+        let first = state.directory.values().next().expect("a node is among the founders").floor;
+        Self {
+            cluster: Cluster::recovered(state.directory.len(), first.index.0),
+            nodes: state.directory.keys().copied().zip(0..).collect(),
+            epochs: BTreeMap::from([(Epoch(0), 0), (first.epoch, 1)]),
+            disks: state.directory.iter().map(|(node, known)| (*node, known.disk_id)).collect(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn step(&mut self, action: Action) -> Result<(), String> {
         self.actions += 1;
         let stepped = self.cluster.step(action);
@@ -72,7 +78,6 @@ impl Model {
 
     pub(super) fn disk(&self, meta: &Meta, last: EntryId) -> Result<Disk, String> {
         Ok(Disk {
-            incarnation: meta.incarnation.0,
             promised: self.epoch(meta.promised.epoch)?,
             log: self.entry(last)?,
             is_marked: meta.lost_data,

@@ -10,8 +10,8 @@ use quorate_node::log::{LogOp, Meta};
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{DiskId, Epoch, NodeId, ProcessId};
-use quorate_spec::cluster::{Action, Disk, Entry};
+use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
+use quorate_spec::cluster::{Action, Disk};
 
 use super::model::Model;
 
@@ -25,8 +25,6 @@ pub(crate) struct Start {
     pub(crate) last: EntryId,
     /// A fault has replaced the disk's contents with an older copy.
     pub(crate) is_rolled_back: bool,
-    /// A fault has left the node without a checkpoint from which its log continues.
-    pub(crate) is_stateless: bool,
 }
 
 #[derive(Debug, Default)]
@@ -43,8 +41,8 @@ struct Log {
     /// The disk as it will be after all writes in flight.
     submitted: Disk,
     durable: Ticket,
-    /// The event that the core is handling.
-    cause: Cause,
+    /// Whether the core is handling the response to its registration, and has not written anything for it yet.
+    is_resuming: bool,
 }
 
 #[derive(Debug, Default)]
@@ -52,15 +50,6 @@ struct Write {
     ticket: Ticket,
     actions: Vec<Action>,
     result: Disk,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-enum Cause {
-    /// The response to the registration, until it has caused a write.
-    Registered,
-    Appointed(Epoch),
-    #[default]
-    Other,
 }
 
 impl Nodes {
@@ -73,7 +62,7 @@ impl Nodes {
         // A node without an id writes nothing.
         let Some(&node) = model.nodes.get(&id) else { return Ok(()) };
         let log = self.logs.entry(node).or_default();
-        if std::mem::take(&mut log.cause) == Cause::Registered {
+        if std::mem::take(&mut log.is_resuming) {
             Write {
                 actions: vec![Action::Resume { node }],
                 result: log.submitted,
@@ -82,8 +71,7 @@ impl Nodes {
             .finish(model, node)?;
         }
         match event {
-            Event::Registered(_) => log.cause = Cause::Registered,
-            Event::Appoint(_, appointment) => log.cause = Cause::Appointed(appointment.view.epoch),
+            Event::Registered(_) => log.is_resuming = true,
             Event::Persisted(ticket) => log.durable = log.durable.max(*ticket),
             _ => {}
         }
@@ -103,53 +91,33 @@ impl Nodes {
     ) -> Result<(), String> {
         let node = model.node(id)?;
         let log = self.logs.entry(node).or_default();
-        let cause = std::mem::take(&mut log.cause);
         let mut actions =
-            Vec::from_iter((cause == Cause::Registered).then_some(Action::Resume { node }));
+            Vec::from_iter(std::mem::take(&mut log.is_resuming).then_some(Action::Resume { node }));
         let disk = &mut log.submitted;
         for op in ops {
-            match (op, cause) {
-                (LogOp::Promise(promise), _) => {
+            match op {
+                LogOp::Promise(promise) => {
                     disk.promised = model.epoch(promise.epoch)?;
                     actions.push(Action::Promise { node, epoch: disk.promised });
                 }
-                (LogOp::Append { prev, last, .. }, _) => {
+                LogOp::Append { prev, last, .. } => {
                     create_entries(model, *prev, frames)?;
                     disk.log = model.entry(*last)?;
                     actions.push(Action::Append { node, last: disk.log });
                 }
-                (LogOp::Incarnation(incarnation), _) => {
-                    disk.incarnation = incarnation.0;
-                    let snapshot = Entry::ZERO;
-                    actions.extend(match cause {
-                        Cause::Registered => {
-                            Some(Action::Copy { node, snapshot, incarnation: disk.incarnation })
-                        }
-                        Cause::Appointed(epoch) => {
-                            Some(Action::Begin { epoch: model.epoch(epoch)? })
-                        }
-                        // A `Rebase` follows.
-                        Cause::Other => None,
-                    });
-                }
-                (LogOp::Rebase(snapshot), _) => {
+                LogOp::Rebase(snapshot) => {
                     disk.log = model.entry(*snapshot)?;
-                    actions.push(Action::Copy {
-                        node,
-                        snapshot: disk.log,
-                        incarnation: disk.incarnation,
-                    });
+                    actions.push(Action::Copy { node, snapshot: disk.log });
                 }
-                (LogOp::Mark(true), _) => {
+                LogOp::Mark(true) => {
                     disk.is_marked = true;
                     actions.push(Action::MarkSelf { node });
                 }
-                (LogOp::Mark(false), Cause::Appointed(_)) => disk.is_marked = false,
-                (LogOp::Mark(false), _) => {
+                LogOp::Mark(false) => {
                     disk.is_marked = false;
                     actions.push(Action::Unmark { node, epoch: disk.promised });
                 }
-                (LogOp::DurableApplied(_), _) => {}
+                LogOp::DurableApplied(_) => {}
             }
         }
         log.in_flight.push_back(Write { ticket, actions, result: *disk });
@@ -166,10 +134,6 @@ impl Nodes {
         }
         let Some(id) = start.node else { return Ok(()) };
         let node = model.node(id)?;
-        match start.is_stateless {
-            true => model.stateless.insert(id),
-            false => model.stateless.remove(&id),
-        };
         let found = model.disk(&start.meta, start.last)?;
         let new = Log { submitted: found, ..Log::default() };
         let writes = self.logs.insert(node, new).unwrap_or_default().in_flight;
@@ -188,11 +152,7 @@ impl Nodes {
         if is_damaged {
             model.step(Action::LoseData { node, found })?;
         } else if exact.is_none() {
-            model.step(Action::Copy {
-                node,
-                snapshot: found.log,
-                incarnation: found.incarnation,
-            })?;
+            model.step(Action::Copy { node, snapshot: found.log })?;
         }
         compare(model, node, found)
     }

@@ -29,6 +29,16 @@ fn record_of(record: &Record) -> registry::Record {
 }
 
 impl Servers {
+    pub(super) fn recovered(step: Step, state: &State) -> Self {
+        let step = (ballot_of(step.ballot), step.number);
+        Self {
+            model: registry::Servers::recovered(state.registry_members.len(), step),
+            numbers: state.registry_members.keys().copied().zip(0..).collect(),
+            states: BTreeMap::from([(step, state.clone())]),
+            ..Self::default()
+        }
+    }
+
     fn step(&mut self, action: Action) -> Result<(), String> {
         self.actions += 1;
         let stepped = self.model.step(action);

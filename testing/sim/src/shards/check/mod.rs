@@ -84,6 +84,13 @@ impl Checks {
         self.copies.follow(shard, before.applied, store.applied());
     }
 
+    /// Records that a recovery has made a shard's state after the entry `source` the first state of a suspended shard.
+    pub(super) fn recovered(&mut self, shard: ShardId, source: EntryId, first: EntryId) {
+        self.copies.follow(shard, source, first);
+        self.copies.suspend(shard);
+        self.watches.events.push((shard, Event::Compacted));
+    }
+
     pub(super) fn executed(&mut self, entry: &Executed<'_>, store: &Store) -> Verdict {
         let changes = new_changes(store, entry.before);
         self.track_copies(entry, store, &changes)?;
@@ -187,7 +194,7 @@ impl Checks {
         let Some(change) = change else { return Ok(()) };
         if self.serial.is_doubtful(change) {
             self.forget(self.serial.keys_written_by(change, &self.keys));
-            return Ok(());
+            return self.serial.commit_doubtful(change);
         }
         self.serial.commit(change)
     }

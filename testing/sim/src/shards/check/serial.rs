@@ -4,8 +4,8 @@
 //! or the deciding shard's `Commit`. The result is a single order that agrees with real time. Each change must return
 //! the same result as the model at that position. Each read must match the model at some moment during the read.
 //!
-//! A change is *doubtful* if it was sent to a shard that then lost data. It may be applied partly, or twice, and its
-//! client may get any outcome.
+//! A change is *doubtful* if it was sent to a shard that then lost data. It may be applied partly, and its client may get any
+//! outcome. It is still not decided twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -38,13 +38,23 @@ struct Change {
     fate: Fate,
 }
 
+impl Change {
+    fn doubt(&mut self) {
+        let was_applied =
+            matches!(self.fate, Fate::Applied(_) | Fate::Doubtful { was_applied: true });
+        self.fate = Fate::Doubtful { was_applied };
+    }
+}
+
 #[derive(Debug, PartialEq)]
 enum Fate {
     Open,
     Applied(Vec<Option<Shown>>),
     /// The client was told that the change was not applied.
     Denied,
-    Doubtful,
+    Doubtful {
+        was_applied: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -149,7 +159,7 @@ impl Serial {
         let known = &*fate;
         let mismatch = || format!("{id:?} is {known:?}, but has returned {outcome:?}");
         match outcome {
-            _ if *fate == Fate::Doubtful => return Ok(()),
+            _ if matches!(fate, Fate::Doubtful { .. }) => return Ok(()),
             Err(Error::Unknown { .. } | Error::Expired { .. }) => return Ok(()),
             Ok(result) if result.succeeded => {
                 let is_expected =
@@ -175,7 +185,7 @@ impl Serial {
 
     pub(super) fn grant(&mut self, lease: LeaseId) -> Verdict {
         let is_new = self.leases.insert(lease);
-        require(is_new || self.has_lost_data, ONCE, || format!("{lease} is granted twice"))
+        require(is_new, ONCE, || format!("{lease} is granted twice"))
     }
 
     /// Ends a lease in the shard that owns the keys for which `owns` is true.
@@ -202,16 +212,25 @@ impl Serial {
     pub(super) fn lose(&mut self, shard: ShardId) {
         self.has_lost_data = true;
         for change in self.changes.iter_mut().filter(|change| change.shards.contains(&shard)) {
-            change.fate = Fate::Doubtful;
+            change.doubt();
         }
     }
 
+    /// Records that a doubtful change was decided.
+    pub(super) fn commit_doubtful(&mut self, id: ChangeId) -> Verdict {
+        let was =
+            std::mem::replace(&mut self.changes[id.0].fate, Fate::Doubtful { was_applied: true });
+        require(was == Fate::Doubtful { was_applied: false }, ONCE, || {
+            format!("{id:?} is applied twice")
+        })
+    }
+
     pub(super) fn doubt(&mut self, id: ChangeId) {
-        self.changes[id.0].fate = Fate::Doubtful;
+        self.changes[id.0].doubt();
     }
 
     pub(super) fn is_doubtful(&self, id: ChangeId) -> bool {
-        self.changes[id.0].fate == Fate::Doubtful
+        matches!(self.changes[id.0].fate, Fate::Doubtful { .. })
     }
 
     pub(super) fn keys_written_by(&self, id: ChangeId, keys: &[Key]) -> Vec<Key> {
