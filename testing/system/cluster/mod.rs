@@ -16,6 +16,7 @@ mod load;
 mod status_monitor;
 
 mod recover;
+mod disasters;
 mod attacks;
 mod contents;
 mod damage;
