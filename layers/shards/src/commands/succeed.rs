@@ -53,10 +53,14 @@ pub(super) async fn admit_successors(
                     new.site.cluster
                 )));
             }
-            holder
-                .client
-                .command(command.into(), ChangeOptions::default().timeout(timeout))
-                .await?;
+            let options = ChangeOptions::default().timeout(timeout);
+            if let Err(error) = holder.client.command(command.into(), options).await {
+                // The first shard may have sent its new map meanwhile.
+                let now = current_status(&holder.client, STATUS_TIMEOUT).await.ok().flatten();
+                if now.and_then(|it| it.map.cluster_of(*shard)) != Some(new.site.cluster) {
+                    return Err(error.into());
+                }
+            }
             print_message(&format!("{id} now knows the recovered {shard}"));
         }
     }
