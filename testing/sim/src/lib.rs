@@ -51,6 +51,7 @@ mod plan;
 mod server;
 mod shards;
 mod sites;
+mod snapshot;
 mod trace;
 mod unusual;
 mod users;

@@ -12,8 +12,9 @@ use quorate_store::Store;
 use crate::check::{Checks, ObserverProbe};
 use crate::host::Clock;
 use crate::host::data::Data;
-use crate::host::saver::{Saver, Stepped, load};
+use crate::host::saver::{Saver, Stepped};
 use crate::plan::{NEXT_VERSION, Plan};
+use crate::snapshot::load;
 
 pub(crate) struct Observer {
     name: u32,

@@ -16,7 +16,7 @@ use quorate_protocol::lineage::{Kinship, SavedPosition};
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_store::{ApplyResult, Store};
 
-use crate::host::saver::{load, snapshot_of};
+use crate::snapshot::{load, snapshot_of};
 
 #[derive(Debug)]
 pub(crate) struct History {

@@ -12,9 +12,9 @@ use quorate_protocol::time::Millis;
 use quorate_store::Store;
 
 use super::Host;
-use super::saver::{load, snapshot_of};
 use crate::check::history::Contents;
 use crate::plan::{NEXT_VERSION, Plan};
+use crate::snapshot::{load, snapshot_of};
 
 /// A state that a recovery has read.
 #[derive(Clone, Debug)]

@@ -211,7 +211,7 @@ impl Host {
         let opened = DiskLog::open(self.disk.files(), options);
         let (mut log, report) = opened.map_err(|why| why.to_string())?;
         // A damaged checkpoint is ignored.
-        let state = self.checkpoint.as_deref().and_then(|bytes| saver::load(bytes).ok());
+        let state = self.checkpoint.as_deref().and_then(|bytes| crate::snapshot::load(bytes).ok());
         let state = state.unwrap_or_else(|| Store::with_limits(plan.session_limits));
         let recovered =
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;

@@ -21,12 +21,13 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
-use super::saver::{self, Saver, Stepped};
+use super::saver::{Saver, Stepped};
 use crate::check::ttls::HeldTtls;
 use crate::check::{Checks, NodeProbe};
 use crate::message::{CallId, Purpose, Request, Response};
 use crate::plan::Habits;
 use crate::rng::RngExt;
+use crate::snapshot;
 
 /// The deadline of a client's request.
 pub(crate) const REQUEST_MS: u64 = 1_000;
@@ -525,7 +526,7 @@ impl Process {
     /// Reports a violation if a snapshot fails to load. No other check would notice, because nodes reject such a
     /// snapshot and create a new one.
     fn check_snapshot(&mut self, bytes: &[u8]) {
-        if let Err(why) = saver::load(bytes) {
+        if let Err(why) = snapshot::load(bytes) {
             self.out.push(Out::Broken(format!("a snapshot is wrong: {why}")));
         }
     }

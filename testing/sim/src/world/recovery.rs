@@ -15,13 +15,13 @@ use super::{Due, World};
 use crate::address::end_of;
 use crate::check::history::Recovered;
 use crate::host::data::Data;
-use crate::host::saver::snapshot_of;
 use crate::host::time_of_day;
 use crate::keys::lock;
 use crate::message::Endpoint;
 use crate::observer::Observer;
 use crate::rng::RngExt;
 use crate::server::Written;
+use crate::snapshot::snapshot_of;
 
 /// The time after which the operator runs the command again.
 const RETRY_MS: u64 = 300;
