@@ -195,8 +195,11 @@ fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
             let mut ask = Ask::new("GET", path);
             ask.headers.push(("padding", "x".repeat(12_000)));
             let mut responses = Vec::new();
-            while responses.last().is_none_or(|(status, _)| *status == 200) {
-                responses.push(flood.start(ask.clone()).await.unwrap());
+            // The port drops stalled responses after a while, so requests that wait for each other may never fill it.
+            while responses.iter().all(|(status, _)| *status == 200) {
+                assert!(responses.len() < 9_000, "the reserve is never used up");
+                let batch = (0..200).map(|_| flood.start(ask.clone()));
+                responses.extend(futures::future::try_join_all(batch).await.unwrap());
             }
             held.push((flood, responses));
         }
