@@ -67,14 +67,18 @@ impl Clusters {
 
     /// Records the status of the shard at the user's addresses.
     pub(super) fn learn(&self, status: &ShardStatus) {
-        self.merge(status);
+        self.add_copy(status, true);
         self.own.expect_shard(*self.local.get_or_init(|| status.id));
     }
 
     pub(super) fn merge(&self, status: &ShardStatus) {
+        self.add_copy(status, false);
+    }
+
+    fn add_copy(&self, status: &ShardStatus, is_local: bool) {
         let KnownMap { map, asked, others, .. } = &mut *self.known.lock();
         asked.get_or_insert((Instant::now(), status.id));
-        if learn_map(map, status) {
+        if learn_map(map, status, is_local) {
             others.retain(|shard, (site, _)| map.shards.get(shard) == Some(site));
         }
     }

@@ -1,11 +1,13 @@
 //! Cases that random runs of the shard simulation rarely reach.
 
-use quorate_client::shards::core::{Cut, Interrupted, Watcher};
+use std::sync::Arc;
+
+use quorate_client::shards::core::{Cut, Interrupted, Watcher, learn_map};
 use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, Revision, ShardId};
-use quorate_protocol::rpc::shard_recovery::NextStep;
+use quorate_protocol::rpc::shard_recovery::{NextStep, ShardStatus};
 use quorate_protocol::shard::{Site, Tenure, TenureEnd};
 use quorate_protocol::time::Timestamp;
 use quorate_store::Store;
@@ -88,4 +90,26 @@ fn a_range_that_arrives_is_not_moved_on_to_the_position_of_its_neighbour() {
         watcher.take_tenures(shard, &[(new.clone(), tenure)], after).unwrap();
     }
     assert!(watcher.polls()[&shard].after.revision <= from);
+}
+
+#[test]
+fn a_shard_that_is_told_of_a_successor_sends_its_slices_there() {
+    let site = |number| Site { cluster: ClusterId(number), addresses: Vec::new() };
+    let mut first = first_shard();
+    apply(&mut first, ShardCommand::Add { own: site(1), id: ShardId(3), new: site(3) }.into());
+    let map = first.shard_status().unwrap().map;
+    let users = Some(first.copy_users(None));
+    let mut second = Store::new();
+    apply(&mut second, ShardCommand::Sync { you: ShardId(2), map, users }.into());
+    let before = second.shard_status().unwrap();
+    let mut routes = Arc::default();
+    learn_map(&mut routes, &before, true);
+
+    let succeed = ShardCommand::Succeed { shard: ShardId(3), old: ClusterId(3), site: site(9) };
+    apply(&mut second, succeed.into());
+    learn_map(&mut routes, &second.shard_status().unwrap(), true);
+    assert_eq!(routes.cluster_of(ShardId(3)), Some(ClusterId(9)));
+
+    learn_map(&mut routes, &ShardStatus { id: ShardId(4), ..before }, false);
+    assert_eq!(routes.cluster_of(ShardId(3)), Some(ClusterId(9)), "shard 4 was not told yet");
 }

@@ -119,10 +119,11 @@ fn invalid(why: impl Into<String>) -> Error {
     Error::Failed(CommandError::from(ShardError::Invalid(why.into())))
 }
 
-/// Adds a shard's copy of the map to `map`. Returns whether that may have changed the site of a shard.
-pub fn learn_map(map: &mut Arc<ShardMap>, status: &ShardStatus) -> bool {
-    // A suspended first shard updates sites without making a new version.
-    let has_newer_sites = status.id == ShardId::FIRST
+/// Adds a shard's copy of the map to `map`. `is_local` says that the caller starts from that shard. Returns whether the
+/// site of a shard may have changed.
+pub fn learn_map(map: &mut Arc<ShardMap>, status: &ShardStatus, is_local: bool) -> bool {
+    // While the first shard is suspended, sites change without a new version. The copy of any other shard may be behind.
+    let has_newer_sites = (is_local || status.id == ShardId::FIRST)
         && status.map.version == map.version
         && status.map.shards != map.shards;
     if has_newer_sites {

@@ -112,8 +112,13 @@ impl Caller {
         Arc::clone(&self.map.borrow())
     }
 
+    /// Records the status of the local shard.
+    pub(super) fn learn(&self, status: &ShardStatus) {
+        learn_map(&mut self.map.borrow_mut(), status, true);
+    }
+
     pub(super) fn merge(&self, status: &ShardStatus) {
-        learn_map(&mut self.map.borrow_mut(), status);
+        learn_map(&mut self.map.borrow_mut(), status, false);
     }
 
     /// Fails unless we have the addresses of a shard.

@@ -112,7 +112,7 @@ impl Host for OwnShard {
     }
 
     fn note_status(&self, status: &ShardStatus) {
-        self.caller.merge(status);
+        self.caller.learn(status);
     }
 
     fn note_failure(&self, job: &'static str, error: &Error) {
