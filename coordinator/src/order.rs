@@ -262,7 +262,7 @@ fn check(
         {
             patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
         }
-        Command::Barrier(_) => return Err(invalid("only a coordinator can open an epoch")),
+        Command::Barrier => return Err(invalid("only a coordinator can open an epoch")),
         Command::RaiseVersion { to } if *to > replica.supported_version => {
             let known = replica.supported_version;
             return Err(invalid(format!(

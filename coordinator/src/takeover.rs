@@ -12,7 +12,7 @@
 //! A membership change follows the same steps under a new epoch. The incumbent finds that its own log is the most up to
 //! date, and pulls nothing. Requests that arrive in the meantime wait.
 
-use quorate_protocol::command::{Barrier, Command};
+use quorate_protocol::command::Command;
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
@@ -296,11 +296,8 @@ impl Core {
         self.streams.open_own(last);
         self.barrier = EntryId { epoch: self.view.epoch, index: last.index.next() };
         self.applied_before = step.replica.applied;
-        let view = self.view.clone();
-        let before = self.active.clone();
-        let barrier = Command::Barrier(Box::new(Barrier { view, before }));
         let tail = EntryId { epoch: self.view.epoch, ..last };
-        let batch = self.orderer.of_own(tail, step.replica.time, vec![barrier]);
+        let batch = self.orderer.of_own(tail, step.replica.time, vec![Command::Barrier]);
         let header = self.header();
         self.streams.push(step, &header, batch);
     }

@@ -86,10 +86,10 @@ impl Entry {
         Self { id, time: Timestamp(0), author: Author::MACHINE, token: None, command }
     }
 
-    /// A barrier without a view, for tests.
+    /// A barrier, for tests.
     #[must_use]
     pub fn barrier(id: EntryId) -> Self {
-        Self::of(id, Command::Barrier(Box::default()))
+        Self::of(id, Command::Barrier)
     }
 
     /// Appends this entry's frame to a batch.

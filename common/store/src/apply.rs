@@ -97,7 +97,7 @@ impl Store {
             },
             Command::Purge(step) => self.purge(step, entry_id.index, &request.origin),
             Command::RaiseVersion { to } => self.raise_state_machine_version(to, &request.origin),
-            Command::Barrier(_) => {
+            Command::Barrier => {
                 self.on_new_epoch();
                 Answer::Done
             }

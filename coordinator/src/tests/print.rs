@@ -74,7 +74,7 @@ fn entries(batch: &Bytes) -> String {
 
 fn entry(entry: &Entry) -> String {
     let command = match &entry.command {
-        Command::Barrier(_) => "barrier".to_owned(),
+        Command::Barrier => "barrier".to_owned(),
         Command::Shard(command) => command.traced_as().to_owned(),
         Command::Txn(txn) if txn.then.is_empty() => format!("compare x{}", txn.compares.len()),
         Command::Txn(txn) | Command::Layer { txn, .. } => {

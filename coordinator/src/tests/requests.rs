@@ -43,7 +43,7 @@ fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
 pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
     let times = args.key("times")?.unwrap_or(1);
     let command = match name {
-        "barrier" => Command::Barrier(Box::default()),
+        "barrier" => Command::Barrier,
         "write" => {
             let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
             let key = key(args)?;

@@ -8,7 +8,6 @@
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{check_encoded_again, checksums, choose};
-use quorate_protocol::command::Command;
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, decode_batch, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 
@@ -35,11 +34,7 @@ fuzz_target!(|data: &[u8]| {
         frame.entry.encode(&mut again);
         let body = &batch[frame.start + FRAME_HEADER_BYTES..frame.end];
         let body_again = &again[from + FRAME_HEADER_BYTES..];
-        match frame.entry.command {
-            // Decoding sorts the members and removes duplicates.
-            Command::Barrier(_) => assert!(body_again.len() <= body.len()),
-            _ => check_encoded_again(body, body_again),
-        }
+        check_encoded_again(body, body_again);
         (before, end) = (entry_id, frame.end);
     }
     assert_eq!(end, batch.len());

@@ -22,7 +22,7 @@ fuzz_target!(|data: &[u8]| {
     {
         rest = behind;
         // Only a coordinator creates barriers.
-        if matches!(command, Command::Barrier(_)) {
+        if matches!(command, Command::Barrier) {
             continue;
         }
         let index = store.applied().index.0 + 1;

@@ -19,7 +19,7 @@ pub(crate) fn command(lease: Option<LeaseId>, rng: &mut SeededRng) -> Command {
         3 => Command::Txn(Txn::of([Operation::RemoveCursor(name())])),
         4..8 => Command::Layer { txn: layer_txn(rng), needs_room: rng.percent(50) },
         _ => rng.one_of(&[
-            Command::Barrier(Box::default()),
+            Command::Barrier,
             Command::Purge(Purge::Finish { through: Revision(u64::MAX), force: true }),
             Command::RaiseVersion { to: u32::MAX },
             Command::Revoke { lease: LeaseId(1), granted_at: None, key: Some(Key::default()) },

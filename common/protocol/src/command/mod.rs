@@ -45,7 +45,6 @@ use crate::ids::{Index, LeaseId, Revision};
 use crate::list;
 use crate::record::Key;
 use crate::time::Millis;
-use crate::view::{Members, View};
 
 /// The state machine version of a new state. Only [`Command::RaiseVersion`] changes the version.
 pub const STATE_MACHINE_VERSION_MIN: u32 = 2;
@@ -60,7 +59,7 @@ pub const COMMAND_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry of an epoch. Only a coordinator makes one.
-    Barrier(Box<Barrier>),
+    Barrier,
     /// Reads and changes keys atomically.
     Txn(Txn),
     /// Creates a lease that lives for `ttl` without a keepalive. Fails if the id is in use.
@@ -191,14 +190,6 @@ impl From<ShardCommand> for Command {
     fn from(command: ShardCommand) -> Self {
         Self::Shard(Box::new(command))
     }
-}
-
-/// Opens an epoch.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Barrier {
-    pub view: View,
-    /// The members of the view that was active when `view` was proposed.
-    pub before: Members,
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ impl Store {
             return Ok(());
         };
         let is_needed = match command {
-            Command::Barrier(_) | Command::RaiseVersion { .. } | Command::SkipTo { .. } => true,
+            Command::Barrier | Command::RaiseVersion { .. } | Command::SkipTo { .. } => true,
             Command::Shard(command) => matches!(**command, ShardCommand::Sync { .. }),
             _ => false,
         };

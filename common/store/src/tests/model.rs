@@ -241,7 +241,7 @@ impl Model {
                 self.oldest = self.oldest.max(*revision).min(self.revision);
                 return Answer::Done;
             }
-            Command::Barrier(_)
+            Command::Barrier
             | Command::Access(_)
             | Command::Purge(_)
             | Command::Layer { .. }

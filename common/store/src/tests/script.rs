@@ -332,7 +332,7 @@ impl Runner {
             }
             "barrier" => {
                 self.epoch = args.key("epoch")?.or(self.epoch);
-                output = self.apply(Command::Barrier(Box::default()));
+                output = self.apply(Command::Barrier);
             }
             "as" => {
                 let client = args.take()?;

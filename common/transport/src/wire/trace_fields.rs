@@ -32,7 +32,7 @@ impl Traced for KvRequest {
                 Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseVersion { .. } => "store.raise_version",
                 Command::Shard(command) => command.traced_as(),
-                Command::Barrier(_) => "store.barrier",
+                Command::Barrier => "store.barrier",
             },
             Self::Watch { .. } => "store.watch",
             Self::KeepAlive { .. } => "store.keep_alive",

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use quorate_golden_scripts::{Args, ScriptResult, directory, parse};
 use quorate_protocol::access::AccessChange;
-use quorate_protocol::command::{Barrier, Command, Txn};
+use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId};
@@ -47,7 +47,7 @@ impl TestSource {
         let coordinator = args.key("coordinator")?.unwrap_or(NodeId(1));
         let members = [NodeId(1), ME].into_iter().collect();
         let view = View { epoch: last.epoch, coordinator, members };
-        let entries = entries(&ids, &view, args)?;
+        let entries = entries(&ids, args)?;
 
         let mut store = Store::new();
         let mut epochs = EpochIndex::empty(base);
@@ -127,8 +127,7 @@ fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
     Ok(ids)
 }
 
-/// Builds the entries. Only the last barrier carries the view.
-fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
+fn entries(ids: &[EntryId], args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
     let raise = args.key("raise")?;
     let prefix = args.text("prefix").unwrap_or_default();
     let access: Option<EntryId> = args.key("access")?;
@@ -141,8 +140,7 @@ fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Ve
         } else if prev.epoch == id.epoch {
             Command::Txn(Txn::put("k", format!("{prefix}{id}").as_str()))
         } else {
-            let view = if id.epoch == view.epoch { view.clone() } else { View::default() };
-            Command::Barrier(Box::new(Barrier { view, ..Barrier::default() }))
+            Command::Barrier
         };
         Entry::of(*id, command)
     };

@@ -18,7 +18,7 @@ use quorate_node::log::{LogOp, Retention};
 use quorate_node::shell::identity::print;
 use quorate_protocol::access::{AccessChange, Author, Grant, Name, Principal, Proof, Serial, Via};
 use quorate_protocol::command::{
-    Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
+    Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::{EntryId, Promise};
@@ -132,12 +132,11 @@ fn entry(index: u64) -> Entry {
 /// Returns one entry for every command, starting at index `first`. Each has an effect, even on an empty store.
 fn entries(first: u64) -> Vec<Entry> {
     let lease = LeaseId(5);
-    let barrier = Barrier { view: view(), before: view().members, ..Barrier::default() };
     let leased = Put::of(Key::from("leased"), Value::from("value"));
     let role: Name = "readers".parse().expect("a name");
     let grant = Grant { keys: Range::prefix(&Key::from("{user}/")), read: true, write: false };
     let commands = [
-        Command::Barrier(Box::new(barrier)),
+        Command::Barrier,
         Command::Txn(Txn::put("k", "value")),
         Command::Grant { lease, ttl: Millis(10_000), key: None },
         Command::Txn(Txn::of([Operation::Put(leased.with_lease(lease))])),

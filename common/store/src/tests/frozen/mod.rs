@@ -131,7 +131,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         Operation::RemoveCursor(_) => 24,
     };
     match command {
-        Command::Barrier(_) => vec![0],
+        Command::Barrier => vec![0],
         Command::Txn(txn) => txn.then.iter().map(of_operation).collect(),
         Command::Grant { .. } => vec![2],
         Command::Revoke { .. } => vec![3],

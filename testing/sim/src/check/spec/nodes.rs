@@ -177,7 +177,7 @@ fn create_entries(model: &mut Model, mut prev: EntryId, frames: &[Frame]) -> Res
     for Frame { entry, .. } in frames {
         let last = model.entry(entry.id)?;
         let view = &model.cluster.views[last.epoch];
-        if matches!(entry.command, Command::Barrier(_)) {
+        if matches!(entry.command, Command::Barrier) {
             let base = model.entry(prev)?;
             if view.tail.is_none() || view.base != base {
                 model.step(Action::Open { epoch: last.epoch, base })?;
