@@ -85,9 +85,6 @@ impl Machine {
         let role = Role { name: "machine", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) =
             Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;
-        // List the machine's own server first, because it knows the leader even if the list is outdated.
-        let mut servers = vec![address.clone()];
-        servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let own_node = (!self.witness).then(|| node_address.clone());
         let home = Home { dir: data.clone(), layout: Layout::Machine };
         let roles = Roles {
@@ -96,6 +93,10 @@ impl Machine {
             configured: cluster.clone(),
         };
         let keeper = Keeper::start(&process, home, roles)?;
+        let cluster = keeper.addresses();
+        // List the machine's own server first, because it knows the leader even if the list is outdated.
+        let mut servers = vec![address.clone()];
+        servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let relay = self.relay.then(|| relay::start(&process, &port, servers.clone(), own_node));
         let relay = relay.transpose()?.flatten();
         let config = quorate_server::Config {
@@ -104,7 +105,7 @@ impl Machine {
             progress: process.progress(),
             alphanumeric: self.alphanumeric,
             address: address.clone(),
-            servers: cluster.clone(),
+            servers: cluster,
             node_cluster: cluster_of_node(&data.join("node")),
             has_node: !self.witness,
             zone: self.zone,

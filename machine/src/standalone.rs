@@ -34,13 +34,13 @@ impl Server {
         let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
         let address = address.unwrap_or_else(|| port.bound.to_string());
+        let home = Home { dir: data.clone(), layout: Layout::Server };
+        let roles = Roles { server: Some(address.clone()), node: None, configured: cluster };
+        let keeper = Keeper::start(&process, home, roles)?;
+        let cluster = keeper.addresses();
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
         let relay =
             relay.then(|| relay::start(&process, &port, servers, None)).transpose()?.flatten();
-        let home = Home { dir: data.clone(), layout: Layout::Server };
-        let roles =
-            Roles { server: Some(address.clone()), node: None, configured: cluster.clone() };
-        let keeper = Keeper::start(&process, home, roles)?;
         let config = quorate_server::Config {
             data,
             tls: process.tls(),
@@ -90,13 +90,14 @@ impl Node {
         let role = Role { name: "node", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) = Process::start(&role, mode, options, address_of)?;
         let address = address_of(port.bound)?;
+        let home = Home { dir: data.clone(), layout: Layout::Node };
+        let roles = Roles { server: None, node: Some(address.clone()), configured: servers };
+        let keeper = Keeper::start(&process, home, roles)?;
+        let servers = keeper.addresses();
         let relay =
             relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
-        let home = Home { dir: data.clone(), layout: Layout::Node };
-        let roles =
-            Roles { server: None, node: Some(address.clone()), configured: servers.clone() };
         let placement = NodePlacement {
-            keeper: Keeper::start(&process, home, roles)?,
+            keeper,
             is_observer: false,
             address,
             public_address: advertised(node.public_address.as_deref(), port.bound.port())?,

@@ -5,6 +5,7 @@
 //! DIR/retired/CLUSTER-DISK/summary    a description of that data
 //! DIR/retired/CLUSTER-DISK/applied    the last revision that its node knew to be committed
 //! DIR/retired/CLUSTER-DISK.partial/   the order to retire the live data
+//! DIR/retired/servers                 the servers to look for, until the process belongs to a cluster again
 //! DIR/retired/state-CLUSTER           the staged first state of a new cluster
 //! DIR/retired/founding                the order to found that cluster
 //! ```
@@ -24,6 +25,7 @@ use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::{AppliedRevision, Disk, Founder, Founding, Retired};
+use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::rpc::source::News;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
@@ -33,6 +35,7 @@ use quorate_server::shell::state_file::{self, StateFile};
 const PARTIAL: &str = ".partial";
 const SUMMARY: &str = "summary";
 const APPLIED: &str = "applied";
+const SERVERS: &str = "servers";
 const STAGED: &str = "state-";
 const FOUNDING: &str = "founding";
 
@@ -164,7 +167,17 @@ impl Home {
         Ok(())
     }
 
-    pub(super) fn order_retirement(&self, applied: AppliedRevision) -> io::Result<()> {
+    /// Returns the servers of the last order to retire. The command line may predate the replacement of a machine.
+    pub(super) fn remembered_servers(&self) -> Vec<String> {
+        let text = fs::read_to_string(self.retired_dir().join(SERVERS)).unwrap_or_default();
+        text.lines().take(SERVERS_MAX).map(str::to_owned).collect()
+    }
+
+    pub(super) fn order_retirement(
+        &self,
+        applied: AppliedRevision,
+        servers: &[String],
+    ) -> io::Result<()> {
         // A disk that was put back from a copy can be retired twice.
         let name = self.disk().name();
         let names =
@@ -173,8 +186,9 @@ impl Home {
         let name = free.next().expect("there is a free number");
         let partial = self.retired_dir().join(format!("{name}{PARTIAL}"));
         quorate_disk::make(&partial)?;
-        // The disk may be full. Without this file, a plan only dates the loss earlier.
+        // The disk may be full. Without these files, a plan dates the loss earlier, and the command line applies.
         drop(quorate_disk::replace(&partial, APPLIED, encode(&applied).as_bytes()));
+        drop(quorate_disk::replace(&self.retired_dir(), SERVERS, servers.join("\n").as_bytes()));
         quorate_disk::sync(&self.retired_dir())?;
         quorate_disk::sync(&self.dir)
     }
@@ -224,8 +238,10 @@ impl Home {
             fs::remove_file(&path)?;
             quorate_disk::sync(&self.retired_dir())?;
         }
-        let mut staged = self.retired_names()?.into_iter().filter(|name| name.starts_with(STAGED));
-        staged.try_for_each(|name| fs::remove_file(self.retired_dir().join(name)))
+        let has_cluster = self.disk().cluster != ClusterId::default();
+        let is_spent = |name: &String| name.starts_with(STAGED) || (has_cluster && name == SERVERS);
+        let mut spent = self.retired_names()?.into_iter().filter(is_spent);
+        spent.try_for_each(|name| fs::remove_file(self.retired_dir().join(name)))
     }
 
     /// Returns the paths of the live files and folders.
@@ -263,7 +279,7 @@ impl Home {
     fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
         // The live files are those of an empty process, or of an interrupted attempt.
         if ![ClusterId::default(), founding.cluster].contains(&self.disk().cluster) {
-            self.order_retirement(AppliedRevision::default())?;
+            self.order_retirement(AppliedRevision::default(), &founding.servers)?;
             self.finish_retirement()?;
         }
         self.live()?.iter().try_for_each(|path| remove(path))?;

@@ -22,8 +22,10 @@ use quorate_protocol::rpc::recovery::{
     AppliedRevision, Disk, Founding, Identity, MachineSurvey, RecoveryRequest, RecoveryResponse,
     Retired,
 };
+use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::NODES_MAX;
+use quorate_server::member::record::Record;
 use quorate_transport::admission::audit;
 use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::other_clusters_met;
@@ -69,6 +71,7 @@ pub(crate) struct Keeper {
 struct Shared {
     home: Home,
     roles: Roles,
+    remembered_servers: Vec<String>,
     credentials: Credentials,
     node: OnceLock<OwnNode>,
     retired: Mutex<Vec<Retired>>,
@@ -91,6 +94,7 @@ impl Keeper {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }
         let shared = Arc::new(Shared {
+            remembered_servers: home.remembered_servers(),
             home,
             roles,
             credentials: Credentials::machine(process.tls()),
@@ -123,6 +127,13 @@ impl Keeper {
     /// Becomes true when the process must start again. An observer should then stop as planned.
     pub(crate) fn is_leaving(&self) -> watch::Receiver<bool> {
         self.shared.is_leaving.subscribe()
+    }
+
+    /// Returns the addresses at which to look for the cluster: the configured ones, and those saved with retired data.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let Shared { roles: Roles { configured, .. }, remembered_servers, .. } = &*self.shared;
+        let more = remembered_servers.iter().filter(|it| !configured.contains(it));
+        configured.iter().chain(more).cloned().collect()
     }
 
     pub(crate) fn has_retired_data(&self) -> bool {
@@ -230,8 +241,21 @@ impl Shared {
         Identity {
             disk: self.disk(),
             lineage: self.home.settings().map(|settings| settings.lineage).unwrap_or_default(),
+            servers: self.servers(record.as_ref()),
             is_unused: state.is_some_and(|state| state.directory.is_empty()),
         }
+    }
+
+    /// Returns the newest list of servers. The command line is not updated when other machines are replaced.
+    fn servers(&self, record: Option<&Record>) -> Vec<String> {
+        let mut servers = match record.and_then(Record::state).filter(|it| !it.directory.is_empty())
+        {
+            Some(state) => Vec::from_iter(state.servers.clone()),
+            None if self.remembered_servers.is_empty() => self.roles.configured.clone(),
+            None => self.remembered_servers.clone(),
+        };
+        servers.truncate(SERVERS_MAX);
+        servers
     }
 
     /// Returns the addresses of the cluster's processes, from the command line and from the saved files.
@@ -243,20 +267,15 @@ impl Shared {
             state.map(|it| &it.directory).into_iter().chain(news.as_ref().map(|it| &it.nodes));
         let nodes = nodes.flat_map(|it| it.values()).map(|known| &known.address);
         let servers = state.into_iter().flat_map(|it| &it.servers).chain(&self.roles.configured);
-        let peers: BTreeSet<_> = nodes.chain(servers).cloned().collect();
+        let peers: BTreeSet<_> =
+            nodes.chain(servers).chain(&self.remembered_servers).cloned().collect();
         peers.into_iter().take(NODES_MAX).collect()
     }
 
     async fn survey(&self) -> MachineSurvey {
         let found = identify_all(self.peers(), &self.credentials).await;
-        let record = self.home.record();
-        let state = record.as_ref().and_then(|record| record.state());
-        // The command line of a machine is not updated when other machines are replaced.
-        let listed = match state.filter(|it| !it.directory.is_empty()) {
-            Some(state) => Vec::from_iter(state.servers.clone()),
-            None => self.roles.server.iter().flat_map(|_| self.roles.configured.clone()).collect(),
-        };
         // Read the files again, because the search takes a while.
+        let record = self.home.record();
         let disk = self.disk();
         let is_peer = |it: &Disk| {
             it.cluster == disk.cluster && it.cluster != ClusterId::default() && *it != disk
@@ -265,8 +284,8 @@ impl Shared {
             disk,
             server: self.roles.server.clone(),
             node: self.roles.node.clone(),
-            listed,
-            registry: self.home.record().and_then(|record| record.summary()),
+            listed: self.roles.server.iter().flat_map(|_| self.servers(record.as_ref())).collect(),
+            registry: record.and_then(|record| record.summary()),
             applied: self.applied(),
             reaches: found
                 .into_iter()
@@ -287,7 +306,8 @@ impl Shared {
                 RecoveryResponse::Read(Ok(files(data)?.read(file, *offset)?))
             }
             RecoveryRequest::Retire { seen } => {
-                self.order(*seen, || self.home.order_retirement(self.applied()))?;
+                let servers = self.servers(self.home.record().as_ref());
+                self.order(*seen, || self.home.order_retirement(self.applied(), &servers))?;
                 RecoveryResponse::Retire(Ok(()))
             }
             RecoveryRequest::Stage { seen, cluster, offset, bytes } => {
@@ -354,8 +374,10 @@ impl Shared {
             // The sender is never dropped.
             let _ = met.changed().await;
             let disk = self.home.disk();
-            if disk.cluster != ClusterId::default() && self.has_successor(disk.cluster).await {
-                match self.order(disk, || self.home.order_retirement(self.applied())) {
+            if disk.cluster != ClusterId::default()
+                && let Some(servers) = self.find_successor(disk.cluster).await
+            {
+                match self.order(disk, || self.home.order_retirement(self.applied(), &servers)) {
                     Ok(()) => {
                         return tracing::warn!(
                             "a recovery has replaced this cluster; retiring the data"
@@ -370,22 +392,25 @@ impl Shared {
         }
     }
 
-    async fn has_successor(&self, cluster: ClusterId) -> bool {
+    /// Returns the servers to look for afterwards, if a successor has replaced this cluster.
+    async fn find_successor(&self, cluster: ClusterId) -> Option<Vec<String>> {
         let Roles { server, node, configured } = &self.roles;
         let own = Vec::from_iter(server.iter().chain(node));
         if own.is_empty() {
             // An observer follows a successor as a client does.
             let found = identify_all(configured.clone(), &self.credentials).await;
-            return found.iter().any(|(_, it)| it.lineage.succeeds(cluster))
+            let is_replaced = found.iter().any(|(_, it)| it.lineage.succeeds(cluster))
                 && found.iter().all(|(_, it)| it.disk.cluster != cluster);
+            return is_replaced.then(Vec::new);
         }
         let mut others = self.peers();
         others.retain(|address| !own.contains(&address));
         let found = identify_all(others, &self.credentials).await;
         // A test restore may run at the address of a former machine, so the successor must name this one.
-        found.iter().any(|(_, Identity { lineage, .. })| {
+        let successor = found.into_iter().find(|(_, Identity { lineage, .. })| {
             lineage.succeeds(cluster) && own.iter().any(|own| lineage.machines.contains(*own))
-        })
+        });
+        successor.map(|(_, it)| it.servers)
     }
 }
 

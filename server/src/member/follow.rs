@@ -235,8 +235,8 @@ impl RegistryMember {
             _ => POLL_INTERVAL,
         };
         // Only the first start needs the list.
-        let is_new = self.start.record.accepted.is_none();
-        let servers = if is_new { self.start.servers.clone() } else { Vec::new() };
+        let servers =
+            if self.is_at_first_start() { self.start.servers.clone() } else { Vec::new() };
         (PeerRequest::Poll(self.disk_id(), servers), again)
     }
 

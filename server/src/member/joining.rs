@@ -118,12 +118,20 @@ impl RegistryMember {
         }
     }
 
+    /// Returns whether this server has never had a registry. One with retired data waits for a recovery.
+    pub(super) fn is_at_first_start(&self) -> bool {
+        self.start.record.accepted.is_none() && !self.start.has_retired_data
+    }
+
     /// Stops if another server was configured to found a registry with different servers.
     pub(super) fn check_servers(&mut self, theirs: &[String]) {
         let mine = &self.start.servers;
-        let knows_one =
-            |peer: &Peer| peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some());
-        let is_new = self.start.record.accepted.is_none() && !self.peers.values().any(knows_one);
+        let knows_one = |peer: &Peer| {
+            peer.seen
+                .as_ref()
+                .is_some_and(|(_, seen)| seen.cluster.is_some() || seen.has_retired_data)
+        };
+        let is_new = self.is_at_first_start() && !self.peers.values().any(knows_one);
         if is_new && !mine.is_empty() && !theirs.is_empty() && mine != theirs {
             let reason = StopReason::OtherRegistryMembers(mine.join(","), theirs.join(","));
             self.immediate.push(super::Effect::Stop(reason));

@@ -261,10 +261,11 @@ fn an_old_majority_finds_the_successor_on_machines_that_its_command_line_lacks()
     scene.report("--timeout 1s");
     scene.start(0..1);
     wait_until("the machine retires", || scene.fleet.data(0).join("retired").exists());
+    scene.wait_for_members(2);
 }
 
-#[test]
-fn a_recovery_keeps_the_replacement_of_a_machine() {
+/// Replaces the third of three machines with a fourth, which the command lines of the first two lack.
+fn with_a_replaced_machine() -> (Scene, [String; 2]) {
     let mut scene = Scene::new(4);
     let [replaced, new] = [2, 3].map(|machine| scene.fleet.addresses[machine].clone());
     scene.asked = 0..2;
@@ -276,6 +277,38 @@ fn a_recovery_keeps_the_replacement_of_a_machine() {
     scene.start(3..4);
     scene.ok(&format!("machine replace {replaced} {new}"));
     wait_until("the machine is replaced", || scene.run("status").status.success());
+    (scene, [replaced, new])
+}
+
+#[test]
+fn an_old_majority_joins_the_successor_on_a_replacement() {
+    let (mut scene, [_, new]) = with_a_replaced_machine();
+    scene.fleet.kill(3);
+    scene.ok("write late v");
+    (0..2).for_each(|machine| scene.fleet.kill(machine));
+    scene.start(3..4);
+    scene.report(&format!("--timeout 1s {} {new}", scene.fleet.addresses[..2].join(" ")));
+    scene.start(0..2);
+    scene.wait_for_members(3);
+    wait_until("status warns", || {
+        scene.status()["findings"].to_string().contains("retired_writes")
+    });
+}
+
+#[test]
+fn machines_with_different_lists_wait_for_the_same_recovery() {
+    let (mut scene, [_, new]) = with_a_replaced_machine();
+    scene.lines[1] = scene.lines[3].clone();
+    [1, 3].into_iter().for_each(|machine| scene.fleet.kill(machine));
+    scene.lose(1..2);
+    scene.lose(3..4);
+    scene.report(&format!("{} {new}", scene.fleet.addresses[..2].join(" ")));
+    scene.wait_for_members(3);
+}
+
+#[test]
+fn a_recovery_keeps_the_replacement_of_a_machine() {
+    let (mut scene, [replaced, new]) = with_a_replaced_machine();
     [1, 3].into_iter().for_each(|machine| scene.fleet.kill(machine));
     scene.report(&format!("--timeout 1s {} {new}", scene.fleet.addresses[..2].join(" ")));
     let findings = scene.status()["findings"].as_array().unwrap().clone();

@@ -123,12 +123,7 @@ async fn found(
         store.shard_identity(),
         named,
     );
-    // A waiting machine knows only its command line, which may list servers that were replaced.
-    let mut founders = waiting.surveys();
-    for (founder, before) in founders.iter_mut().zip(&findings.machines) {
-        founder.listed.clone_from(&before.listed);
-    }
-    let founding = founding(&founders, (settings, first), random);
+    let founding = founding(&waiting.surveys(), (settings, first), random);
     store.start_successor(founding.site(), first, now);
     waiting.found(&founding, &mut store).await?;
     let client = target.client_of(&waiting.server_addresses())?;

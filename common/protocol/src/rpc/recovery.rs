@@ -66,6 +66,9 @@ impl Disk {
 pub struct Identity {
     pub disk: Disk,
     pub lineage: Lineage,
+    /// The servers of the process's cluster, as far as it knows.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub servers: Vec<String>,
     /// Whether this is a server with a registry in which no node has ever registered.
     pub is_unused: bool,
 }
@@ -84,7 +87,7 @@ pub struct MachineSurvey {
     pub server: Option<String>,
     /// The advertised address of the process's node, if it has one. An observer has neither.
     pub node: Option<String>,
-    /// The server's `--cluster` list.
+    /// The servers that the process's server knows: from its registry, its retired data, or its `--cluster` list.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub listed: Vec<String>,
     pub registry: Option<RegistrySummary>,
