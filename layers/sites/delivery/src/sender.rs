@@ -92,6 +92,8 @@ pub struct Sender {
     /// The condition that the position key is unchanged since it was last seen. `None` if the key must be read.
     expected: Option<Target>,
     batch_lines: usize,
+    /// Whether this process has sent a batch, with any outcome.
+    has_sent: bool,
     unconfirmed: Option<Unconfirmed>,
     fastest: Option<Millis>,
     pause: Millis,
@@ -118,6 +120,7 @@ impl Sender {
             confirmation,
             expected: None,
             batch_lines: BATCH_LINES_FIRST,
+            has_sent: false,
             unconfirmed: None,
             fastest: None,
             pause: PAUSE_MIN,
@@ -171,9 +174,14 @@ impl Sender {
             Some(other) if !has(lines, &other)? => return Ok(Found::Conflict(Conflict::Copy)),
             Some(position) => position,
         };
-        // The response to this batch was lost, or went to an earlier process.
         if position.last > lines.deleted() && self.unconfirmed.is_none() {
-            self.published(lines, &position, (now, now))?;
+            if self.has_sent || self.confirmation == Confirmation::Position {
+                // The response to this batch was lost, or went to an earlier process.
+                self.published(lines, &position, (now, now))?;
+            } else {
+                // The receipt may have expired, and this process may end before a pause does. So start again at once.
+                self.batch_lines = 1;
+            }
         }
         self.expected = Some(Target::Value(value));
         Ok(Found::Ours(position.last))
@@ -208,6 +216,7 @@ impl Sender {
         (sent_at, now): (Moment, Moment),
     ) -> io::Result<()> {
         self.expected = Some(Target::Value(position.to_string().into()));
+        self.has_sent = true;
         let before = self.unconfirmed;
         if before.is_some() {
             self.batch_lines = 1;
@@ -231,6 +240,7 @@ impl Sender {
     /// Records that a batch of this many lines has failed, or that its outcome is unknown. The next one is smaller,
     /// because the network might be slow or one line might be invalid.
     pub fn failed(&mut self, lines: usize) {
+        self.has_sent = true;
         self.batch_lines = lines.div_ceil(2);
         self.forget_position();
     }
@@ -278,4 +288,47 @@ fn has(lines: &impl Lines, position: &Position) -> io::Result<bool> {
         return Ok(position.last < lines.deleted());
     }
     Ok(lines.sum_of(position.last)?.is_none_or(|sum| sum == position.sum))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ten lines, of which this many are deleted.
+    struct Ten(u64);
+
+    impl Lines for Ten {
+        fn deleted(&self) -> u64 {
+            self.0
+        }
+
+        fn newest(&self) -> u64 {
+            10
+        }
+
+        fn sum_of(&self, _: u64) -> io::Result<Option<u32>> {
+            Ok(Some(0))
+        }
+
+        fn delete_through(&mut self, line: u64) -> io::Result<()> {
+            self.0 = line;
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_spool_waits_for_a_receipt_only_if_this_process_has_sent_the_batch() {
+        let position = Position { id: "a".to_owned(), last: 5, sum: 0, events: Some(5) };
+        let values = [Some(position.to_string().into()), None];
+        let (mut lines, now) = (Ten(0), Moment(0));
+        let mut sender =
+            Sender::new("k.spool".into(), position.id, Confirmation::Receipt, SeededRng::new(1));
+        sender.read(&mut lines, values.clone(), now).unwrap();
+        assert_eq!(sender.next(&lines, now), Next::Publish { lines_max: 1 });
+        assert!(!sender.is_overdue());
+
+        sender.failed(1);
+        sender.read(&mut lines, values, now).unwrap();
+        assert!(matches!(sender.next(&lines, now), Next::Wait { .. }));
+    }
 }
