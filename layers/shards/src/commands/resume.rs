@@ -214,8 +214,9 @@ impl Resume<'_> {
         Shards::open(self.target, self.timeout).await
     }
 
+    /// A suspended first shard may have taken a newer map that still has a predecessor, so it is told again.
     async fn has_new_map(&self, old: &Shards) -> bool {
-        let new = Shards::open(self.target, self.timeout).await;
+        let new = self.open_with_successors().await;
         new.is_ok_and(|new| new.map.shards != old.map.shards)
     }
 
