@@ -29,6 +29,12 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
     let mut to = BackupFile::create(&args.file, args.force)?;
     let SavedState { store, summary, settings, .. } =
         sources::read_named(source, &args.common.connect).await?;
+    if !summary.is_intact && !is_plain {
+        return Err(Failure::refused(format!(
+            "{source} has lost data, so a backup would be incomplete"
+        ))
+        .hint("`quorate export` with the same arguments saves the keys that are readable"));
+    }
     let mut writer = BackupWriter::default();
     let as_of = AsOf::Revision(store.revision());
     if !is_plain {

@@ -35,7 +35,8 @@ pub enum DirectoryError {
     /// The identity file cannot be read.
     #[error(
         "cannot use {file}: {why}. If the file is damaged, and only then, start the node with an \
-         empty directory to join as a new node"
+         empty directory to join as a new node. Keep this directory, because `quorate recover \
+         --from` can still read it"
     )]
     Unreadable { file: PathBuf, why: String },
 }

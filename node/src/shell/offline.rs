@@ -133,6 +133,8 @@ pub fn read(files: Arc<dyn DataFiles>) -> Result<Option<SavedState>, String> {
         return Err(why);
     }
     let mut settings = decode_news(&files.contents(NEWS)?).map(|it| it.settings);
+    let news_damage = (settings.is_none() && files.file(NEWS).is_some())
+        .then(|| format!("the file `{NEWS}` with the settings is damaged"));
     // A node saves a revocation at once, and the other settings later.
     for serial in String::from_utf8_lossy(&files.contents(REVOKED)?).lines().flat_map(str::parse) {
         let revoked = &mut settings.get_or_insert_default().revoked;
@@ -141,7 +143,12 @@ pub fn read(files: Arc<dyn DataFiles>) -> Result<Option<SavedState>, String> {
         }
     }
     let summary = StateSummary { committed, is_intact, ..store.summary(disk.cluster) };
-    Ok(Some(SavedState { store, summary, settings, damage: damage.or(identity_damage) }))
+    Ok(Some(SavedState {
+        store,
+        summary,
+        settings,
+        damage: damage.or(identity_damage).or(news_damage),
+    }))
 }
 
 /// Creates the directory of a node that has the state in the file `snapshot`, and is a member of the first view.

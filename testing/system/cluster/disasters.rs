@@ -222,6 +222,11 @@ fn a_directory_with_damaged_files_is_a_source_and_the_damage_is_reported() {
     let mut scene = Scene::started(1);
     scene.fleet.kill(0);
     assert!(scene.ok("verify data-0").starts_with("intact"));
+    let settings = scene.fleet.data(0).join("node/cluster");
+    let intact = fs::read(&settings).unwrap();
+    fs::write(&settings, [7; 100]).unwrap();
+    assert!(stderr(&scene.run("verify data-0")).contains("the settings is damaged"));
+    fs::write(&settings, intact).unwrap();
     for file in ["checkpoint", "node"] {
         fs::write(scene.fleet.data(0).join("node").join(file), [7; 100]).unwrap();
         let said = stderr(&scene.run("verify data-0"));
@@ -242,6 +247,9 @@ fn a_machine_that_returns_without_its_log_is_reported() {
     fs::remove_dir_all(scene.fleet.data(1).join("node/log")).unwrap();
     let said = stderr(&scene.run("backup some.jsonl --from data-1"));
     assert!(said.contains("has lost data"), "{said}");
+    assert!(!scene.fleet.dir().join("some.jsonl").exists());
+    assert_eq!(scene.run("export some.jsonl --from data-1").status.code(), Some(3));
+    assert!(scene.fleet.dir().join("some.jsonl").exists());
     scene.start(1..2);
     wait_until("status warns", || scene.status()["findings"].to_string().contains("is damaged"));
 }
@@ -300,8 +308,10 @@ fn machines_with_different_lists_wait_for_the_same_recovery() {
     let (mut scene, [_, new]) = with_a_replaced_machine();
     scene.lines[1] = scene.lines[3].clone();
     [1, 3].into_iter().for_each(|machine| scene.fleet.kill(machine));
-    scene.lose(1..2);
-    scene.lose(3..4);
+    for machine in [1, 3] {
+        scene.fleet.wipe(machine);
+        scene.start(machine..machine + 1);
+    }
     scene.report(&format!("{} {new}", scene.fleet.addresses[..2].join(" ")));
     scene.wait_for_members(3);
 }

@@ -2,8 +2,13 @@
 
 use std::process::Output;
 
+use quorate_admin::backup::{AsOf, BackupWriter, Provenance};
 use quorate_client::Client;
 use quorate_harness::{Fleet, TIMEOUT, has_finding, stderr, stdout, wait_until};
+use quorate_protocol::access::{SystemKey, encode};
+use quorate_protocol::command::{Item, STATE_MACHINE_VERSION};
+use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::time::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
@@ -107,7 +112,8 @@ fn a_majority_that_returns_retires_and_its_writes_can_be_recovered() {
     let listed = expect(&fleet, &format!("recover --yes --force {cluster}"), 2, "must be chosen");
     let retired = format!("{}/retired/", fleet.addresses[1]);
     let source = listed.split_whitespace().find(|word| word.starts_with(&retired)).unwrap();
-    fleet.run_ok(&["backup", "lost.jsonl", "--from", source]);
+    fleet.run_ok(&["export", "lost.jsonl", "--from", source]);
+    expect(&fleet, "import lost.jsonl --merge --dry-run", 0, "different value");
     expect(&fleet, "import lost.jsonl --missing-only", 0, "imported 1 key");
     expect(
         &fleet,
@@ -213,4 +219,26 @@ fn rotation_keeps_the_last_backup_of_a_history_that_was_given_up() {
     assert!(said.contains("deleted backups/quorate-20200101"), "{said}");
     expect(&fleet, "recover --yes --from backups/quorate-20200102T000000Z.jsonl", 0, "recovered");
     expect(&fleet, "backup backups --keep 1", 0, "deleted backups/quorate-20200102");
+}
+
+#[test]
+fn a_backup_of_a_newer_state_machine_is_refused() {
+    let fleet = Fleet::founded(1);
+    let version = Item {
+        key: SystemKey::StateMachineVersion.key(),
+        value: encode(&(STATE_MACHINE_VERSION + 1)),
+        headers: Default::default(),
+        created: Revision(2),
+        modified: Revision(2),
+        changes: 1,
+        lease: LeaseId::NONE,
+        ttl: None,
+        time: Timestamp(0),
+    };
+    let mut writer = BackupWriter::default();
+    writer.begin(&AsOf::Revision(Revision(2)), &Provenance::default(), Default::default());
+    writer.system(&[version]);
+    writer.end();
+    std::fs::write(fleet.dir().join("newer.jsonl"), writer.take_lines()).unwrap();
+    expect(&fleet, "recover --yes --from newer.jsonl", 3, "a newer release");
 }

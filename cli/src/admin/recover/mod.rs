@@ -21,7 +21,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, json_line, print_data, print_message};
 use quorate_client::ErrorKind;
 use quorate_protocol::metrics::now_ms;
-use quorate_protocol::rpc::recovery::Founding;
+use quorate_protocol::rpc::recovery::{Founding, StateSummary};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_server::recovery::founding;
@@ -69,17 +69,19 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     now.check_resources(store.bytes() as u64)?;
     survey.findings.machines = now.surveys();
     survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
-    let (planned, planned_ends) = (kept, survey.ends());
+    let (planned, before) = (kept, survey.states());
     let waiting = now.retire().await.map_err(|it| it.hint(RUN_AGAIN))?;
     survey.note_retired(&now, &waiting);
     kept = survey.choose()?;
-    let ends = survey.ends();
-    if kept != planned || ends != planned_ends {
+    let after = survey.states();
+    if kept != planned || kept.is_some_and(|index| after[index].end != before[index].end) {
+        drop(store);
+        store = survey.load(kept).await?;
+    }
+    // An election adds an entry, but no write.
+    let writes = |state: &StateSummary| (state.end.revision, state.last_write);
+    if kept != planned || !after.iter().map(writes).eq(before.iter().map(writes)) {
         print_message("The data has changed since the plan.");
-        if kept != planned || kept.is_some_and(|index| ends[index] != planned_ends[index]) {
-            drop(store);
-            store = survey.load(kept).await?;
-        }
         show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
         confirm(args.yes, "Continue?")
             .map_err(|_| Failure::usage("the machines are waiting").hint(RUN_AGAIN))?;

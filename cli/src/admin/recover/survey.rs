@@ -3,7 +3,7 @@
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_node::shell::offline::SavedState;
-use quorate_protocol::lineage::SavedPosition;
+
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_server::recovery::{Choice, Findings, Source};
 use quorate_store::Store;
@@ -128,7 +128,7 @@ impl Survey {
                 "some data could not be read, and may have later writes"
             }
             (Wanted::Best, Choice::Best(index)) => return Ok(Some(index)),
-            (Wanted::Best, Choice::Nothing) => "these machines have no data",
+            (Wanted::Best, Choice::Nothing) => "the machines that have answered have no data",
             (Wanted::Best, Choice::Ambiguous) => "each source lacks writes that another may have",
         };
         Err(Failure::usage(format!("a source must be chosen: {why}")).hint(
@@ -136,9 +136,9 @@ impl Survey {
         ))
     }
 
-    /// Returns the last position of each source.
-    pub(super) fn ends(&self) -> Vec<SavedPosition> {
-        self.findings.sources.iter().map(|it| it.state.end).collect()
+    /// Returns the summary of each source.
+    pub(super) fn states(&self) -> Vec<StateSummary> {
+        self.findings.sources.iter().map(|it| it.state).collect()
     }
 
     /// Reads the whole state of a source.
@@ -148,8 +148,11 @@ impl Survey {
             return Ok(self.backup.take().expect("a backup does not change, so it is loaded once"));
         };
         let source = &mut self.findings.sources[index];
-        let SavedState { store, summary, .. } =
+        let SavedState { store, summary, damage, .. } =
             place.expect_state(&source.name, &self.credentials).await?;
+        if let Some(why) = damage {
+            print_message(&format!("warning: {}: {why}", source.name));
+        }
         source.state =
             StateSummary { committed: summary.committed.max(source.state.committed), ..summary };
         Ok(store)
