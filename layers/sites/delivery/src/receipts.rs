@@ -13,8 +13,9 @@ use crate::position::{POSITION_SUFFIX, Position};
 /// The prefix of all receipts.
 pub const RECEIPTS_PREFIX: &str = "receipts/";
 
-/// A receipt expires, so that none stays if its delete is lost. A spool that misses it publishes its lines again.
-const RECEIPT_TTL: Millis = Millis(3_600_000);
+/// A receipt expires, so that none stays if its delete is lost. A spool that misses it publishes its lines again. The
+/// time is long, because a spool that runs rarely and briefly may find each receipt only in its next run.
+const RECEIPT_TTL: Millis = Millis(90 * 24 * 3_600_000);
 
 /// The maximum number of receipts that one transaction deletes.
 const DELETES_MAX: usize = 500;

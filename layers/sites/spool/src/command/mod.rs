@@ -142,7 +142,8 @@ impl SpoolRun {
         };
         match reason {
             Some(why) => Failure::unavailable(format!("--wait timed out: {why}")),
-            None => Failure::unavailable("--wait timed out"),
+            None => Failure::unavailable("--wait timed out")
+                .hint("if this happens in every run, check that a sink is running, or wait longer"),
         }
     }
 
