@@ -25,7 +25,6 @@ use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::{AppliedRevision, Disk, Founder, Founding, Retired};
-use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::rpc::source::News;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
@@ -167,17 +166,21 @@ impl Home {
         Ok(())
     }
 
-    /// Returns the servers of the last order to retire. The command line may predate the replacement of a machine.
-    pub(super) fn remembered_servers(&self) -> Vec<String> {
-        let text = fs::read_to_string(self.retired_dir().join(SERVERS)).unwrap_or_default();
-        text.lines().take(SERVERS_MAX).map(str::to_owned).collect()
+    /// Saves the newest list of servers, because the `configured` one may predate the replacement of a machine.
+    pub(super) fn remember_servers(&self, configured: &[String], servers: &[String]) {
+        let lists = encode(&(configured, servers));
+        // The disk may be full. The command line then applies.
+        drop(quorate_disk::replace(&self.retired_dir(), SERVERS, lists.as_bytes()));
     }
 
-    pub(super) fn order_retirement(
-        &self,
-        applied: AppliedRevision,
-        servers: &[String],
-    ) -> io::Result<()> {
+    /// Returns the saved servers, unless the operator has changed the `configured` ones since.
+    pub(super) fn remembered_servers(&self, configured: &[String]) -> Vec<String> {
+        let bytes = fs::read(self.retired_dir().join(SERVERS)).unwrap_or_default();
+        let (then, servers): (Vec<String>, _) = exact::decode(&bytes).unwrap_or_default();
+        if then == configured { servers } else { Vec::new() }
+    }
+
+    pub(super) fn order_retirement(&self, applied: AppliedRevision) -> io::Result<()> {
         // A disk that was put back from a copy can be retired twice.
         let name = self.disk().name();
         let names =
@@ -186,9 +189,8 @@ impl Home {
         let name = free.next().expect("there is a free number");
         let partial = self.retired_dir().join(format!("{name}{PARTIAL}"));
         quorate_disk::make(&partial)?;
-        // The disk may be full. Without these files, a plan dates the loss earlier, and the command line applies.
+        // The disk may be full. Without this file, a plan only dates the loss earlier.
         drop(quorate_disk::replace(&partial, APPLIED, encode(&applied).as_bytes()));
-        drop(quorate_disk::replace(&self.retired_dir(), SERVERS, servers.join("\n").as_bytes()));
         quorate_disk::sync(&self.retired_dir())?;
         quorate_disk::sync(&self.dir)
     }
@@ -279,7 +281,7 @@ impl Home {
     fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
         // The live files are those of an empty process, or of an interrupted attempt.
         if ![ClusterId::default(), founding.cluster].contains(&self.disk().cluster) {
-            self.order_retirement(AppliedRevision::default(), &founding.servers)?;
+            self.order_retirement(AppliedRevision::default())?;
             self.finish_retirement()?;
         }
         self.live()?.iter().try_for_each(|path| remove(path))?;

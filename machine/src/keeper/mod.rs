@@ -94,7 +94,7 @@ impl Keeper {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }
         let shared = Arc::new(Shared {
-            remembered_servers: home.remembered_servers(),
+            remembered_servers: home.remembered_servers(&roles.configured),
             home,
             roles,
             credentials: Credentials::machine(process.tls()),
@@ -306,8 +306,7 @@ impl Shared {
                 RecoveryResponse::Read(Ok(files(data)?.read(file, *offset)?))
             }
             RecoveryRequest::Retire { seen } => {
-                let servers = self.servers(self.home.record().as_ref());
-                self.order(*seen, || self.home.order_retirement(self.applied(), &servers))?;
+                self.retire(*seen, &self.servers(self.home.record().as_ref()))?;
                 RecoveryResponse::Retire(Ok(()))
             }
             RecoveryRequest::Stage { seen, cluster, offset, bytes } => {
@@ -334,6 +333,15 @@ impl Shared {
             RecoveryRequest::Identify {} | RecoveryRequest::Survey {} => {
                 unreachable!("`serve` answers these")
             }
+        })
+    }
+
+    /// Orders the retirement of the data. Afterwards, the process looks for its cluster at `servers` too.
+    fn retire(&self, seen: Disk, servers: &[String]) -> io::Result<()> {
+        self.order(seen, || {
+            self.home.order_retirement(self.applied())?;
+            self.home.remember_servers(&self.roles.configured, servers);
+            Ok(())
         })
     }
 
@@ -377,7 +385,7 @@ impl Shared {
             if disk.cluster != ClusterId::default()
                 && let Some(servers) = self.find_successor(disk.cluster).await
             {
-                match self.order(disk, || self.home.order_retirement(self.applied(), &servers)) {
+                match self.retire(disk, &servers) {
                     Ok(()) => {
                         return tracing::warn!(
                             "a recovery has replaced this cluster; retiring the data"

@@ -304,6 +304,24 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
 }
 
 #[test]
+fn a_retired_machine_with_a_new_command_line_leaves_its_old_cluster_alone() {
+    let mut scene = Scene::started(3);
+    scene.fleet.kill(2);
+    let cluster = scene.status()["cluster"].as_str().unwrap().to_owned();
+    scene.report(&format!("--timeout 1s --force {cluster}"));
+    scene.start(2..3);
+    scene.wait_for_members(3);
+    scene.fleet.kill(2);
+    for live in ["node", "server"] {
+        fs::remove_dir_all(scene.fleet.data(2).join(live)).unwrap();
+    }
+    scene.lines[2] = format!("serve --tls {MACHINE} --cluster {}", scene.addresses(2..3));
+    scene.start(2..3);
+    let plan = scene.ok(&format!("recover {} --from nothing --dry-run", scene.addresses(2..3)));
+    assert!(!plan.contains(&scene.fleet.addresses[0]), "{plan}");
+}
+
+#[test]
 fn machines_with_different_lists_wait_for_the_same_recovery() {
     let (mut scene, [_, new]) = with_a_replaced_machine();
     scene.lines[1] = scene.lines[3].clone();
