@@ -193,7 +193,8 @@ fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
         for path in ["/version", "/livez"] {
             let flood = Http2::with_window(&machine.etcd, FOE, 0).await.unwrap();
             let mut ask = Ask::new("GET", path);
-            ask.headers.push(("padding", "x".repeat(12_000)));
+            // This header fits into HTTP/2's table, so it is sent and decoded only once.
+            ask.headers.push(("padding", "x".repeat(2_900)));
             let mut responses = Vec::new();
             // The port drops stalled responses after a while, so requests that wait for each other may never fill it.
             while responses.iter().all(|(status, _)| *status == 200) {
