@@ -340,7 +340,9 @@ impl Shared {
     fn retire(&self, seen: Disk, servers: &[String]) -> io::Result<()> {
         self.order(seen, || {
             self.home.order_retirement(self.applied())?;
-            self.home.remember_servers(&self.roles.configured, servers);
+            if !servers.is_empty() {
+                self.home.remember_servers(&self.roles.configured, servers);
+            }
             Ok(())
         })
     }
