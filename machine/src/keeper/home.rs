@@ -170,7 +170,11 @@ impl Home {
     pub(super) fn remember_servers(&self, configured: &[String], servers: &[String]) {
         let lists = encode(&(configured, servers));
         // The disk may be full. The command line then applies.
-        drop(quorate_disk::replace(&self.retired_dir(), SERVERS, lists.as_bytes()));
+        let dir = self.retired_dir();
+        drop(
+            quorate_disk::make(&dir)
+                .and_then(|()| quorate_disk::replace(&dir, SERVERS, lists.as_bytes())),
+        );
     }
 
     /// Returns the saved servers, unless the operator has changed the `configured` ones since.

@@ -133,7 +133,8 @@ impl Keeper {
     pub(crate) fn addresses(&self) -> Vec<String> {
         let Shared { roles: Roles { configured, .. }, remembered_servers, .. } = &*self.shared;
         let more = remembered_servers.iter().filter(|it| !configured.contains(it));
-        configured.iter().chain(more).cloned().collect()
+        let room = SERVERS_MAX.saturating_sub(configured.len());
+        configured.iter().chain(more.take(room)).cloned().collect()
     }
 
     pub(crate) fn has_retired_data(&self) -> bool {
@@ -339,11 +340,11 @@ impl Shared {
     /// Orders the retirement of the data. Afterwards, the process looks for its cluster at `servers` too.
     fn retire(&self, seen: Disk, servers: &[String]) -> io::Result<()> {
         self.order(seen, || {
-            self.home.order_retirement(self.applied())?;
+            // The list comes first, because a crash after the order would leave the process without it.
             if !servers.is_empty() {
                 self.home.remember_servers(&self.roles.configured, servers);
             }
-            Ok(())
+            self.home.order_retirement(self.applied())
         })
     }
 

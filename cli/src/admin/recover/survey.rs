@@ -3,7 +3,6 @@
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_node::shell::offline::SavedState;
-
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_server::recovery::{Choice, Findings, Source};
 use quorate_store::Store;
