@@ -93,7 +93,7 @@ pub(super) struct Mailbox<Encoded> {
     live: BTreeMap<WatchId, Range>,
     /// The undelivered changes, in history order.
     letters: WatchChanges<Encoded>,
-    pub(super) bytes: usize,
+    bytes: usize,
     /// The memory budget of the subscriber's user.
     budget: Arc<Budget>,
     /// The budget reserved for the entries of `letters`. `shares` holds the reservations for the changes themselves.
@@ -186,6 +186,10 @@ impl<Encoded: Default> Feed<Encoded> {
 }
 
 impl<Encoded: Default> Mailbox<Encoded> {
+    /// Returns the size of the changes if each watch gets its own copy, up to the size of a full mailbox.
+    pub(super) fn delivered_bytes(&self) -> usize {
+        self.letters.iter().map(|(_, fed)| fed.bytes()).sum::<usize>().min(MAILBOX_BYTES_MAX)
+    }
     /// Reserves memory for one more change in the mailbox. Returns `None` if the mailbox or the budget is full.
     fn make_room(&mut self, fed: &Arc<FeedItem<Encoded>>, shares: &mut Reservations) -> Option<()> {
         let is_known = self.letters.last().is_some_and(|(_, last)| Arc::ptr_eq(last, fed));

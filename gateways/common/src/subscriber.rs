@@ -170,31 +170,34 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
     }
 
-    /// Returns the approximate size of the changes that [`take`](Self::take) would return now.
+    /// Returns the approximate size of the changes that [`take`](Self::take) would return now, counting each once per
+    /// watch. The consumer reserves room for its output by this number.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let of_history = if self.lagging.is_empty() { 0 } else { PAGE_BYTES };
-        of_history + self.feed.lock().mailbox(self.mailbox).bytes
+        of_history + self.feed.lock().mailbox(self.mailbox).delivered_bytes()
     }
 
     /// Returns the next changes, if any. Not cancel safe.
+    ///
+    /// Changes that [`pending_bytes`](Self::pending_bytes) could not count before this call are left for the next one.
     pub async fn take(&mut self) -> Vec<Delivery<Encoded>> {
         let mut deliveries = Vec::new();
-        let (letters, through, lost_after) = loop {
-            {
-                let mut state = self.feed.lock();
-                if state.access_changed <= self.checked_at || self.watches.is_empty() {
-                    let lost_after = state.mailbox(self.mailbox).lost_after.take();
-                    let (letters, held) = state.collect(self.mailbox);
-                    self.handed_out.extend(held);
-                    break (letters, state.position.revision, lost_after);
-                }
-            }
-            if self.check_permissions(&mut deliveries).await.is_err() {
-                self.wake.notify_one();
-                return deliveries;
-            }
+        let collected = {
+            let mut state = self.feed.lock();
+            (state.access_changed <= self.checked_at || self.watches.is_empty()).then(|| {
+                let lost_after = state.mailbox(self.mailbox).lost_after.take();
+                (state.collect(self.mailbox), state.position.revision, lost_after)
+            })
         };
+        let Some(((letters, held), through, lost_after)) = collected else {
+            // The next call repeats a check that has failed.
+            let _ = self.check_permissions(&mut deliveries).await;
+            self.wake.notify_one();
+            return deliveries;
+        };
+        self.handed_out.extend(held);
+        let first_lagging = self.lagging.front().copied();
         if let Some(lost_after) = lost_after {
             for (id, watched) in self.watches.iter_mut().filter(|(_, it)| it.is_live) {
                 watched.after = watched.after.max(lost_after);
@@ -208,7 +211,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
         self.newest = self.newest.max(through);
         self.hand_out(letters, &mut deliveries);
-        if let Some(&id) = self.lagging.front() {
+        if let Some(id) = first_lagging {
             deliveries.extend(self.catch_up(id).await);
         }
         deliveries

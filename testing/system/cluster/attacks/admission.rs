@@ -1,19 +1,23 @@
 //! The admission control of the HTTP and etcd ports. One HTTP/2 connection stands for a proxy with several users.
 
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::{join_all, try_join_all};
 use quorate_client::LeaseId;
 use quorate_client::router::ChangeOptions;
-use quorate_client::router::command::Command as Change;
+use quorate_client::router::command::{Command as Change, Range};
+use quorate_gateway::{Feed, Subscriber};
 use quorate_harness::attacks::http2::{Api, Ask, FOE, FRIEND, Http2, connect, next_piece};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{
-    Daemon, Outside, SHORT_TIMEOUT, quorate, rss_anon_bytes, succeeds, until, wait_until,
+    Daemon, Outside, SHORT_TIMEOUT, connect_as, quorate, rss_anon_bytes, succeeds, until,
+    wait_until,
 };
 use quorate_protocol::time::Millis;
+use quorate_transport::admission::budget::Budget;
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -264,6 +268,38 @@ fn a_large_write_ends_none_of_a_users_many_watches() {
                 }
             };
             join_all(watches.into_iter().map(read)).await;
+        }
+    });
+}
+
+/// The etcd port reserves room for the announced size. Without room for changes, a watch reads them from the history.
+#[test]
+fn watches_get_no_more_than_was_announced() {
+    block_on(async {
+        let machine = Machine::plain().await;
+        let client = connect_as([&machine.server], Default::default()).await.unwrap();
+        let feed = Feed::<()>::new(client.router().clone());
+        let watch_with = async |room| {
+            let budget = Arc::new(Budget::new(room));
+            let mut subscriber = Subscriber::new(feed.clone(), client.router().clone(), budget);
+            for id in 0..3 {
+                subscriber.add(id, Range::all(), None, Default::default()).await.unwrap();
+            }
+            client.write("k", vec![b'x'; 100_000]).await.unwrap();
+            let mut served = 0;
+            while served < 3 {
+                timeout(SHORT_TIMEOUT, subscriber.ready()).await.unwrap();
+                let announced = subscriber.pending_bytes();
+                let count = subscriber.take().await.len();
+                assert!(count * 100_000 <= announced, "{count} values in {announced} bytes");
+                served += count;
+            }
+        };
+        for room in [0, 1 << 20] {
+            tokio::select! {
+                never = feed.run() => match never {},
+                () = watch_with(room) => {}
+            }
         }
     });
 }
