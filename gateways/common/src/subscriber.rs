@@ -12,6 +12,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::{Level, Watch, WatchReply};
 use quorate_protocol::shard::{Tenure, is_in_no_map};
 use quorate_transport::admission::budget::{Budget, Held};
+use quorate_transport::admission::limits::limits;
 use tokio::sync::Notify;
 
 use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchChanges, WatchId};
@@ -26,6 +27,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The approximate maximum size of the ranges whose permissions are checked in one read.
 const CHECKED_BYTES_MAX: usize = 1 << 20;
 
+/// The memory for one page of the history. Short changes need several times their encoded size.
+const HISTORY_PAGE_BYTES: usize = 8 * PAGE_BYTES;
+
 /// An item that a subscriber delivers to its consumer.
 #[derive(Debug)]
 pub enum Delivery<Encoded> {
@@ -33,6 +37,15 @@ pub enum Delivery<Encoded> {
     Changes(WatchId, Vec<Arc<FeedItem<Encoded>>>),
     /// The watch has ended. If the error is `Compacted`, a new watch can start at revision `oldest`.
     Ended(WatchId, Error),
+}
+
+impl<Encoded: Default> Delivery<Encoded> {
+    /// Returns the approximate memory of the changes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let Self::Changes(_, changes) = self else { return 0 };
+        changes.iter().map(|fed| fed.bytes()).sum()
+    }
 }
 
 /// The watches of one consumer, which run with the permissions of its client. Dropping the subscriber cancels them.
@@ -46,8 +59,8 @@ pub struct Subscriber<Encoded: Default> {
     watches: BTreeMap<WatchId, Watched>,
     /// The watches that are not live. They take turns reading the history.
     lagging: VecDeque<WatchId>,
-    /// The changes that the first lagging watch has read so far from a revision that it has not finished reading.
-    partial: Option<Partial<Encoded>>,
+    /// The memory that a lagging watch may use for one revision. It grows when a revision turns out to be larger.
+    revision_bytes_max: usize,
     /// The watches that start in the future: the node had not reached their start revision when they were added.
     ahead: BTreeSet<(Revision, WatchId)>,
     /// The budget reservations for the last delivered changes. They are held until the consumer is ready for more.
@@ -71,13 +84,6 @@ struct Watched {
     is_live: bool,
 }
 
-#[derive(Debug)]
-struct Partial<Encoded> {
-    position: WatchPosition,
-    changes: Vec<Arc<FeedItem<Encoded>>>,
-    _held: Held,
-}
-
 impl<Encoded: Default> Subscriber<Encoded> {
     /// Creates a subscriber. Undelivered changes count against `budget`.
     #[must_use]
@@ -92,7 +98,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
             budget,
             watches: BTreeMap::new(),
             lagging: VecDeque::new(),
-            partial: None,
+            revision_bytes_max: HISTORY_PAGE_BYTES,
             ahead: BTreeSet::new(),
             handed_out: Vec::new(),
             fed_through: Revision(0),
@@ -155,7 +161,6 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if self.lagging.front() == Some(&id) {
             // Do not search the queue in this branch. A compaction ends every lagging watch through this branch, so a
             // search would take quadratic time.
-            self.partial = None;
             self.lagging.pop_front();
         } else {
             self.lagging.retain(|lagging| *lagging != id);
@@ -174,7 +179,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
     /// watch. The consumer reserves room for its output by this number.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
-        let of_history = if self.lagging.is_empty() { 0 } else { PAGE_BYTES };
+        let of_history = if self.lagging.is_empty() { 0 } else { self.revision_bytes_max };
         of_history + self.feed.lock().mailbox(self.mailbox).delivered_bytes()
     }
 
@@ -213,6 +218,9 @@ impl<Encoded: Default> Subscriber<Encoded> {
         self.hand_out(letters, &mut deliveries);
         if let Some(id) = first_lagging {
             deliveries.extend(self.catch_up(id).await);
+        }
+        if self.lagging.is_empty() {
+            self.revision_bytes_max = HISTORY_PAGE_BYTES;
         }
         deliveries
     }
@@ -282,69 +290,75 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
     }
 
-    /// Reads one page of the history for the first lagging watch.
+    /// Reads the history for the first lagging watch: one page, or more if that page has no complete revision.
     async fn catch_up(&mut self, id: WatchId) -> Option<Delivery<Encoded>> {
         // Try to join the feed first. If the watch has missed nothing, a poll would block until the next revision.
-        if self.partial.is_none() && self.join(id, self.fed_through).is_ok() {
+        if self.join(id, self.fed_through).is_ok() {
             self.lagging.pop_front();
             return None;
         }
         let &Watched { ref range, after, tenures_seen, .. } = &self.watches[&id];
         let known_to_feed = self.feed.lock().tenures_seen;
-        let whole = WatchPosition { revision: after, changes: 0 };
-        let from = self.partial.as_ref().map_or(whole, |partial| partial.position);
-        let watch = Watch {
+        let mut watch = Watch {
             range: range.clone(),
-            after: from,
+            after: WatchPosition { revision: after, changes: 0 },
             previous: true,
             eager: true,
             scope: WatchScope::Changes,
             tenures_seen: Some(tenures_seen),
         };
-        let (changes, up_to) = match poll_reply(&self.client, watch, CALL_TIMEOUT).await {
-            Ok(WatchReply::Changes { changes, up_to, .. }) => (changes, up_to),
-            Ok(WatchReply::Tenures { tenures, .. }) => return self.note_moves(id, &tenures),
-            Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),
-            Err(Error::Unavailable { .. }) => return None,
-            Ok(WatchReply::Compacted { oldest }) => {
-                // The watch may need the changes of revision `oldest` itself, so make sure that the reported revision
-                // is later than the watch's start.
-                let oldest = oldest.max(after.next().next());
-                return Some(self.end(id, Error::Compacted { oldest }));
+        let mut changes = Vec::new();
+        let through = loop {
+            match poll_reply(&self.client, watch.clone(), CALL_TIMEOUT).await {
+                Ok(WatchReply::Changes { changes: page, up_to, .. }) => {
+                    changes.extend(page.into_iter().map(FeedItem::new));
+                    watch.after = up_to;
+                }
+                Ok(WatchReply::Tenures { tenures, .. }) => return self.note_moves(id, &tenures),
+                Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),
+                Err(Error::Unavailable { .. }) => return None,
+                Ok(WatchReply::Compacted { oldest }) => return Some(self.skip(id, oldest)),
+                Err(error) => return Some(self.end(id, error)),
             }
-            Err(error) => return Some(self.end(id, error)),
-        };
-        // Keep the old reservation until the function returns, so that the incomplete revision counts against the
-        // budget while it grows.
-        let mut before = self.partial.take();
-        let mut all = before.as_mut().map(|it| std::mem::take(&mut it.changes)).unwrap_or_default();
-        all.extend(changes.into_iter().map(FeedItem::new));
-        let complete = all.partition_point(|fed| fed.change.revision <= up_to.revision);
-        let (changes, rest) = match complete {
-            0 => (Vec::new(), all),
-            _ => {
-                let rest = all.split_off(complete);
-                (all, rest)
+            if watch.after.revision > after || watch.after.changes == 0 {
+                break watch.after.revision;
             }
-        };
-        let watched = self.watches.get_mut(&id)?;
-        watched.after = up_to.revision;
-        watched.tenures_seen = tenures_seen.max(known_to_feed);
-        self.newest = self.newest.max(up_to.revision);
-        if up_to.changes == 0 {
-            self.lagging.pop_front();
-            if self.join(id, up_to.revision).is_err() {
-                self.lagging.push_back(id);
-            }
-        } else {
             // Do not count the values, because the history already holds them in memory.
-            let _held = self.budget.hold(rest.len() * size_of::<FeedItem<Encoded>>());
-            self.partial = Some(Partial { position: up_to, changes: rest, _held });
+            if changes.len() * size_of::<FeedItem<Encoded>>() > self.revision_bytes_max {
+                return self.make_room_for_revision(id);
+            }
+        };
+        changes.truncate(changes.partition_point(|fed| fed.change.revision <= through));
+        let watched = self.watches.get_mut(&id)?;
+        watched.after = through;
+        watched.tenures_seen = tenures_seen.max(known_to_feed);
+        self.newest = self.newest.max(through);
+        self.lagging.pop_front();
+        if self.join(id, through).is_err() {
+            self.lagging.push_back(id);
         }
         // Cap the reservation, so that one huge revision leaves enough budget for the responses built from it.
         let bytes: usize = changes.iter().map(|fed| fed.bytes()).sum();
         self.handed_out.push(Arc::new(self.budget.hold(bytes.min(MAILBOX_BYTES_MAX))));
         (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
+    }
+
+    /// Lets the next call of `take` read a revision again, with more room. Streams that kept their parts meanwhile
+    /// would all grow together. Ends the watch if the revision does not fit into the memory for all clients.
+    fn make_room_for_revision(&mut self, id: WatchId) -> Option<Delivery<Encoded>> {
+        if self.revision_bytes_max >= limits().client_bytes {
+            return Some(self.skip(id, Revision(0)));
+        }
+        self.revision_bytes_max = limits().client_bytes.min(4 * self.revision_bytes_max);
+        None
+    }
+
+    /// Ends a watch that cannot get its next changes, and tells it to start again at `oldest`.
+    fn skip(&mut self, id: WatchId, oldest: Revision) -> Delivery<Encoded> {
+        // The watch may need the changes of revision `oldest` itself, so make sure that the reported revision is later
+        // than the watch's start.
+        let oldest = oldest.max(self.watches[&id].after.next().next());
+        self.end(id, Error::Compacted { oldest })
     }
 
     /// Ends a watch if a range move has left some of the changes that the watch needs on another shard.

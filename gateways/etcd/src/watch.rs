@@ -256,11 +256,12 @@ impl WatchStream {
     /// Sends the pending changes from the feed.
     async fn deliver(&mut self) -> Result<(), Status> {
         let bytes = self.subscriber.pending_bytes();
-        let _room = match self.caller.account.try_reserve_response(bytes) {
+        let mut room = match self.caller.account.try_reserve_response(bytes) {
             Some(room) => room,
             None => Box::pin(self.caller.account.reserve_response(bytes)).await,
         };
         let deliveries = self.subscriber.take().await;
+        room.shrink_to(deliveries.iter().map(Delivery::bytes).sum());
         let header = self.caller.header(Revision(0));
         for delivery in deliveries {
             match delivery {

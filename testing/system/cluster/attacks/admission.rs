@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::{join_all, try_join_all};
-use quorate_client::LeaseId;
 use quorate_client::router::ChangeOptions;
-use quorate_client::router::command::{Command as Change, Range};
-use quorate_gateway::{Feed, Subscriber};
+use quorate_client::router::command::{Command as Change, Delete, Operation, Put, Range, Txn};
+use quorate_client::{Client, LeaseId};
+use quorate_gateway::{Delivery, Feed, Subscriber};
 use quorate_harness::attacks::http2::{Api, Ask, FOE, FRIEND, Http2, connect, next_piece};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
@@ -272,35 +272,53 @@ fn a_large_write_ends_none_of_a_users_many_watches() {
     });
 }
 
-/// The etcd port reserves room for the announced size. Without room for changes, a watch reads them from the history.
+/// Makes a change while three watches of one subscriber have this much room for changes. The etcd port reserves room for
+/// the size that the subscriber announces, so it must deliver no more.
+async fn check_announced_size(client: &Client, room: usize, change: Txn) {
+    let feed = Feed::<()>::new(client.router().clone());
+    let watch = async {
+        let budget = Arc::new(Budget::new(room));
+        let mut subscriber = Subscriber::new(feed.clone(), client.router().clone(), budget);
+        for id in 0..3 {
+            subscriber.add(id, Range::all(), None, Default::default()).await.unwrap();
+        }
+        client.router().txn(change).await.unwrap();
+        let mut served = 0;
+        while served < 3 {
+            timeout(SHORT_TIMEOUT, subscriber.ready()).await.unwrap();
+            let announced = subscriber.pending_bytes();
+            let deliveries = subscriber.take().await;
+            let bytes: usize = deliveries.iter().map(Delivery::bytes).sum();
+            assert!(bytes <= announced, "{bytes} bytes instead of {announced}");
+            assert!(deliveries.iter().all(|it| it.bytes() > 100_000));
+            served += deliveries.len();
+        }
+    };
+    tokio::select! {
+        never = feed.run() => match never {},
+        () = watch => {}
+    }
+}
+
 #[test]
 fn watches_get_no_more_than_was_announced() {
     block_on(async {
         let machine = Machine::plain().await;
         let client = connect_as([&machine.server], Default::default()).await.unwrap();
-        let feed = Feed::<()>::new(client.router().clone());
-        let watch_with = async |room| {
-            let budget = Arc::new(Budget::new(room));
-            let mut subscriber = Subscriber::new(feed.clone(), client.router().clone(), budget);
-            for id in 0..3 {
-                subscriber.add(id, Range::all(), None, Default::default()).await.unwrap();
-            }
-            client.write("k", vec![b'x'; 100_000]).await.unwrap();
-            let mut served = 0;
-            while served < 3 {
-                timeout(SHORT_TIMEOUT, subscriber.ready()).await.unwrap();
-                let announced = subscriber.pending_bytes();
-                let count = subscriber.take().await.len();
-                assert!(count * 100_000 <= announced, "{count} values in {announced} bytes");
-                served += count;
-            }
+        let put = |key: usize, bytes| {
+            Operation::Put(Put::of(key.to_string().into(), vec![b'x'; bytes].into()))
         };
+        // Without room, the watches read the change from the history.
         for room in [0, 1 << 20] {
-            tokio::select! {
-                never = feed.run() => match never {},
-                () = watch_with(room) => {}
-            }
+            check_announced_size(&client, room, Txn::of([put(0, 100_000)])).await;
         }
+        // This revision takes several pages.
+        for batch in 0..100 {
+            let puts = (0..500).map(|key| put(batch * 500 + key, 1));
+            client.router().txn(Txn::of(Vec::from_iter(puts))).await.unwrap();
+        }
+        let delete = Operation::Delete(Delete::of(Range::all()));
+        check_announced_size(&client, 0, Txn::of([delete])).await;
     });
 }
 
