@@ -37,7 +37,7 @@ function indent(text) {
   }).join('')
 }
 
-// Returns an item's value as text. Bytes that are not UTF-8 are shown in hexadecimal.
+// Returns an item's value as text. Bytes that are not printable are shown in hexadecimal.
 function textOf(item) {
   if (item.value != null) return isJson(item.value) ? indent(item.value) : item.value
   const hex = [...atob(item.value_base64)].map(byte => byte.charCodeAt(0).toString(16).padStart(2, '0'))

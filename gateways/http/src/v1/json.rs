@@ -1,4 +1,4 @@
-//! Keys, values and changes as JSON. Valid UTF-8 is sent as a string, and other bytes as base64.
+//! Keys, values and changes as JSON. Text is sent as a string, and other bytes as base64.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -19,14 +19,17 @@ pub(super) fn text(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("a response is plain data")
 }
 
+/// Text is UTF-8 without unusual control characters. JSON needs six bytes for each of those, so a response would far
+/// exceed its reservation.
 fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    let is_printable = |byte: &u8| matches!(byte, b' '..|b'\t'| b'\n' | b'\r');
     match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(BASE64.encode(bytes))),
+        Ok(text) if bytes.iter().all(is_printable) => (Some(text.to_owned()), None),
+        _ => (None, Some(BASE64.encode(bytes))),
     }
 }
 
-/// A key: `key` if it is UTF-8, and otherwise `key_base64`.
+/// A key: `key` if it is printable UTF-8, and otherwise `key_base64`.
 #[derive(Serialize, ToSchema)]
 pub(super) struct KeyFields {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -42,7 +45,7 @@ impl From<&Key> for KeyFields {
     }
 }
 
-/// A value: `value` if it is UTF-8, and otherwise `value_base64`.
+/// A value: `value` if it is printable UTF-8, and otherwise `value_base64`.
 #[derive(Default, Serialize, ToSchema)]
 pub(super) struct ValueFields {
     #[serde(skip_serializing_if = "Option::is_none")]

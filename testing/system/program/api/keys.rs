@@ -126,6 +126,16 @@ fn all_pages_of_a_list_show_one_moment() {
 }
 
 #[test]
+fn control_characters_are_sent_as_base64() {
+    let (_fleet, http) = start(&[]);
+    put(&http, "k1", "\tline\r\n");
+    put(&http, "k2", "\u{1}");
+    let txn = json!({ "then": [{ "read": { "prefix": "k" } }] });
+    let items = &json(&post(&http, "/v1/txn", "", &txn), 200)["results"][0]["items"];
+    assert_eq!(json!([items[0]["value"], items[1]["value_base64"]]), json!(["\tline\r\n", "AQ=="]));
+}
+
+#[test]
 fn a_transaction_takes_one_branch() {
     let (_fleet, http) = start(&[]);
     put(&http, "stock", "1");
