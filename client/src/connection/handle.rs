@@ -16,7 +16,7 @@ use quorate_transport::admission::limits::REQUESTS_IN_FLIGHT_MAX;
 use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::stub::{self, Context, RpcError, wrap_error};
 use quorate_transport::sync::{Mutex, essential};
-use quorate_transport::{Credentials, boxed};
+use quorate_transport::{Credentials, KnownCluster, boxed};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -55,10 +55,23 @@ impl Connection {
     pub fn open(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
+    ) -> Result<Self, ConnectError> {
+        let given = parse_addresses(addresses)?;
+        Ok(Self::start(Links::new(given, credentials, None, None), ShardId(0)))
+    }
+
+    /// Starts a gateway's connection, which accepts only `home`, the cluster of the node in this process.
+    ///
+    /// # Errors
+    /// Fails if an address is malformed or none is given.
+    pub fn open_for_gateway(
+        addresses: impl IntoIterator<Item = impl AsRef<str>>,
+        home: &KnownCluster,
         own_node: Option<Arc<dyn OwnNode>>,
     ) -> Result<Self, ConnectError> {
         let given = parse_addresses(addresses)?;
-        Ok(Self::start(Links::new(given, credentials, own_node), ShardId(0)))
+        let links = Links::new(given, home.credentials().clone(), Some(home.clone()), own_node);
+        Ok(Self::start(links, ShardId(0)))
     }
 
     /// Starts a second connection from the same addresses. A connection stays with the first cluster that it reaches,

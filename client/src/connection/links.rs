@@ -20,7 +20,9 @@ use quorate_transport::dial::stub::{
     Context, RpcError, Stub, time_left, until, unwrap_error, wrap_error,
 };
 use quorate_transport::sync::Mutex;
-use quorate_transport::{CallError, ConnectError, Credentials, Link, Message, Service};
+use quorate_transport::{
+    CallError, ConnectError, Credentials, KnownCluster, Link, Message, Service,
+};
 use tokio::time::Instant;
 
 use super::core::{Address, Failure, FindAnswer};
@@ -44,6 +46,8 @@ type KvLink = Link<KvRequest, KvResponse>;
 pub struct Links {
     given: Vec<Address>,
     credentials: Credentials,
+    /// The cluster of the node in this process, if these are the links of a gateway.
+    home: Option<KnownCluster>,
     own_node: Option<Arc<dyn OwnNode>>,
     /// False for the addresses in a shard map, and in a gateway, which restarts with its machine.
     follows_successors: bool,
@@ -88,13 +92,15 @@ impl Links {
     pub(super) fn new(
         given: Vec<Address>,
         credentials: Credentials,
+        home: Option<KnownCluster>,
         own_node: Option<Arc<dyn OwnNode>>,
     ) -> Self {
         let routes = Arc::new(Routes::new(given.clone(), &credentials));
-        let follows_successors = own_node.is_none();
+        let follows_successors = home.is_none();
         Self {
             given,
             credentials,
+            home,
             own_node,
             follows_successors,
             routes,
@@ -103,13 +109,19 @@ impl Links {
     }
 
     pub(super) fn anew(&self) -> Self {
-        Self::new(self.given.clone(), self.credentials.clone(), self.own_node.clone())
+        Self::new(
+            self.given.clone(),
+            self.credentials.clone(),
+            self.home.clone(),
+            self.own_node.clone(),
+        )
     }
 
     pub(super) fn for_shard(&self, given: Vec<Address>, cluster: ClusterId) -> Self {
         Self {
             given,
             credentials: self.credentials.clone(),
+            home: None,
             own_node: None,
             follows_successors: false,
             routes: Arc::new(self.routes.for_shard(cluster)),
@@ -203,11 +215,12 @@ impl Links {
     ) -> Result<FindAnswer, Failure> {
         let process = self.get(address);
         let own = self.own_node().filter(|own| own.address() == address);
-        let found = match process.discovery.as_ref().filter(|_| own.is_none()) {
+        let mut found = match process.discovery.as_ref().filter(|_| own.is_none()) {
             Some(discovery) => discovery.find(is_node, deadline).await,
             None => {
                 // A node outside this process must prove that it belongs to our cluster before it receives the query.
-                let cluster = own.map_or_else(|| self.cluster(), OwnNode::cluster);
+                let cluster =
+                    own.and(self.home.as_ref()).map_or_else(|| self.cluster(), KnownCluster::id);
                 let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
                 info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
             }
@@ -216,6 +229,12 @@ impl Links {
             && let Some(successor) = self.successor_at(address).await
         {
             return Err(Failure::Succeeded(successor));
+        }
+        // A gateway serves only the cluster of its own node, even if an outdated address answers for another one first.
+        if let (Ok(found), Some(home)) = (&mut found, &self.home)
+            && found.cluster != home.id()
+        {
+            found.cluster = ClusterId::default();
         }
         found.map_err(|error| match failure_of(&error) {
             Failure::NotSent(why) if Instant::now() >= deadline => Failure::Silent(why),

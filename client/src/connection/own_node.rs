@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, NodeId, Revision, ShardId};
+use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::CallError;
 
@@ -13,9 +13,6 @@ use quorate_transport::CallError;
 pub trait OwnNode: Debug + Send + Sync {
     /// Returns the address at which other processes reach the node.
     fn address(&self) -> &str;
-
-    /// Returns the node's cluster id, or zero until it has one.
-    fn cluster(&self) -> ClusterId;
 
     /// Returns the node's shard id, if its cluster is a shard.
     fn shard(&self) -> Option<ShardId>;

@@ -71,7 +71,7 @@ impl Router {
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
     ) -> Result<Self, ConnectError> {
-        Connection::open(addresses, credentials, None).map(Self::new)
+        Connection::open(addresses, credentials).map(Self::new)
     }
 
     /// Creates a pinned router with a new connection, for addresses that the cluster reported. Unlike the user's

@@ -8,7 +8,7 @@ use quorate_client::ConnectError;
 use quorate_client::connection::{self, Connection};
 use quorate_client::router::Router;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, NodeId, Revision, ShardId};
+use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::listen::own_node::OwnLink;
 use quorate_transport::wire::trace_context;
@@ -24,24 +24,19 @@ pub fn connect(
     cluster: &KnownCluster,
     node: &OwnNode,
 ) -> Result<Router, ConnectError> {
-    let own = Arc::new(InProcess { link: node.link(), cluster: cluster.clone() });
-    let connection = Connection::open(servers, cluster.credentials().clone(), Some(own))?;
+    let own = Arc::new(InProcess { link: node.link() });
+    let connection = Connection::open_for_gateway(servers, cluster, Some(own))?;
     Ok(Router::new(connection).pinned())
 }
 
 #[derive(Debug)]
 struct InProcess {
     link: OwnLink,
-    cluster: KnownCluster,
 }
 
 impl connection::OwnNode for InProcess {
     fn address(&self) -> &str {
         self.link.node().address()
-    }
-
-    fn cluster(&self) -> ClusterId {
-        self.cluster.id()
     }
 
     fn shard(&self) -> Option<ShardId> {

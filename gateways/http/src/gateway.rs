@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_client::ConnectError;
+use quorate_client::connection::Connection;
 use quorate_client::router::Router;
 use quorate_gateway::Logins;
 use quorate_transport::admission::turns::Turns;
@@ -62,7 +63,11 @@ impl Gateway {
         // Add the local node to the addresses, because it can identify the cluster even while the servers are down.
         let node = config.node.address();
         let servers = config.servers.iter().map(String::as_str).filter(|server| *server != node);
-        let client = Router::open(servers.chain([node]), config.cluster.credentials().clone())?;
+        let client = Router::new(Connection::open_for_gateway(
+            servers.chain([node]),
+            &config.cluster,
+            None,
+        )?);
         Ok(Self {
             logins: Logins::new(client.clone(), config.node.clone()),
             client,
