@@ -29,8 +29,8 @@ crate::kinds! {
         "free some disk space, or enlarge the disk; see docs/runbooks/disk-problems.md";
     RETIRED_WRITES = "retired_writes", Warning, Machine,
         "Data that a recovery has set aside may contain writes that the cluster lacks.",
-        "save them with `quorate export FILE --from SOURCE`, and then delete the data with `quorate recover \
-         --delete-retired`; see docs/runbooks/recover.md";
+        "save them with `quorate backup FILE --from ADDRESS/retired/NAME`, and then delete the data with \
+         `quorate recover --delete-retired`; see docs/runbooks/recover.md";
     RETIRED_DATA = "retired_data", Advice, Machine,
         "Data that a recovery has set aside uses disk space. The cluster has all its writes.",
         "delete it with `quorate recover --delete-retired`";
