@@ -167,14 +167,17 @@ impl Home {
     }
 
     /// Saves the newest list of servers, because the `configured` one may predate the replacement of a machine.
-    pub(super) fn remember_servers(&self, configured: &[String], servers: &[String]) {
-        let lists = encode(&(configured, servers));
-        // The disk may be full. The command line then applies.
-        let dir = self.retired_dir();
-        drop(
-            quorate_disk::make(&dir)
-                .and_then(|()| quorate_disk::replace(&dir, SERVERS, lists.as_bytes())),
-        );
+    pub(super) fn remember_servers(
+        &self,
+        configured: &[String],
+        servers: &[String],
+    ) -> io::Result<()> {
+        quorate_disk::make(&self.retired_dir())?;
+        quorate_disk::replace(
+            &self.retired_dir(),
+            SERVERS,
+            encode(&(configured, servers)).as_bytes(),
+        )
     }
 
     /// Returns the saved servers, unless the operator has changed the `configured` ones since.

@@ -93,8 +93,9 @@ impl Keeper {
         if let Some(tls) = process.tls() {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }
+        let remembered = (!retired.is_empty()).then(|| home.remembered_servers(&roles.configured));
         let shared = Arc::new(Shared {
-            remembered_servers: home.remembered_servers(&roles.configured),
+            remembered_servers: remembered.unwrap_or_default(),
             home,
             roles,
             credentials: Credentials::machine(process.tls()),
@@ -129,12 +130,9 @@ impl Keeper {
         self.shared.is_leaving.subscribe()
     }
 
-    /// Returns the addresses at which to look for the cluster: the configured ones, and those saved with retired data.
+    /// Returns the addresses at which to look for the cluster.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let Shared { roles: Roles { configured, .. }, remembered_servers, .. } = &*self.shared;
-        let more = remembered_servers.iter().filter(|it| !configured.contains(it));
-        let room = SERVERS_MAX.saturating_sub(configured.len());
-        configured.iter().chain(more.take(room)).cloned().collect()
+        self.shared.addresses().to_vec()
     }
 
     pub(crate) fn has_retired_data(&self) -> bool {
@@ -247,13 +245,21 @@ impl Shared {
         }
     }
 
+    /// The servers that were saved with retired data replace the configured ones. A test restore may run at the address
+    /// of a former machine, and an empty node would join it.
+    fn addresses(&self) -> &[String] {
+        match self.remembered_servers.is_empty() {
+            true => &self.roles.configured,
+            false => &self.remembered_servers,
+        }
+    }
+
     /// Returns the newest list of servers. The command line is not updated when other machines are replaced.
     fn servers(&self, record: Option<&Record>) -> Vec<String> {
         let mut servers = match record.and_then(Record::state).filter(|it| !it.directory.is_empty())
         {
             Some(state) => Vec::from_iter(state.servers.clone()),
-            None if self.remembered_servers.is_empty() => self.roles.configured.clone(),
-            None => self.remembered_servers.clone(),
+            None => self.addresses().to_vec(),
         };
         servers.truncate(SERVERS_MAX);
         servers
@@ -337,12 +343,12 @@ impl Shared {
         })
     }
 
-    /// Orders the retirement of the data. Afterwards, the process looks for its cluster at `servers` too.
+    /// Orders the retirement of the data. Afterwards, the process looks for its cluster at `servers`.
     fn retire(&self, seen: Disk, servers: &[String]) -> io::Result<()> {
         self.order(seen, || {
             // The list comes first, because a crash after the order would leave the process without it.
             if !servers.is_empty() {
-                self.home.remember_servers(&self.roles.configured, servers);
+                self.home.remember_servers(&self.roles.configured, servers)?;
             }
             self.home.order_retirement(self.applied())
         })

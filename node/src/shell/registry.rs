@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::rpc::recovery::Identity;
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
@@ -112,11 +114,26 @@ impl Servers {
     /// has founded after losing its disk. The node then keeps running, so that its data can be read and retired.
     async fn is_recovering(&self) -> bool {
         let ours = self.cluster.id();
-        let addresses: Vec<_> = self.given.iter().map(|link| link.address().to_owned()).collect();
-        let found = identify_all(addresses, self.cluster.credentials()).await;
+        let found = self.identify().await;
         found
             .iter()
             .any(|(_, it)| it.lineage.succeeds(ours) || (it.is_unused && it.disk.cluster != ours))
+    }
+
+    async fn identify(&self) -> Vec<(String, Identity)> {
+        let addresses: Vec<_> = self.given.iter().map(|link| link.address().to_owned()).collect();
+        identify_all(addresses, self.cluster.credentials()).await
+    }
+
+    /// Returns two addresses in different clusters, if this node has no cluster yet and could join either.
+    async fn find_two_clusters(&self) -> Option<[String; 2]> {
+        if self.cluster.id() != ClusterId::default() || self.given.len() < 2 {
+            return None;
+        }
+        let found = self.identify().await.into_iter().map(|(at, it)| (at, it.disk.cluster));
+        let mut found = found.filter(|(_, cluster)| *cluster != ClusterId::default());
+        let (one, first) = found.next()?;
+        found.find(|(_, cluster)| *cluster != first).map(|(other, _)| [one, other])
     }
 
     /// Registers, and tries again until a server accepts or refuses.
@@ -128,21 +145,30 @@ impl Servers {
         let mut wait = REGISTER_AGAIN_MIN;
         let mut last_error = None;
         loop {
-            let answer = registry.register(within(TIMEOUT), registering.clone()).await;
-            let error = match answer.map_err(unwrap_error) {
-                Ok(Ok(registered)) => return Ok(registered),
-                Ok(Err(RegistryError::Prove { proof })) => {
-                    registering.proof = proof;
-                    continue;
-                }
-                Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
-                Err(error @ CallError::Rejected(_)) => match self.is_recovering().await {
-                    true => format!(
-                        "{error}. If the servers have lost their disks, run `quorate recover`"
-                    ),
-                    false => return Err(RegisterFailed::Rejected(error)),
+            let error = match self.find_two_clusters().await {
+                Some([one, other]) => format!(
+                    "{one} and {other} belong to different clusters; start this machine with the \
+                     addresses of only one cluster"
+                ),
+                None => match registry
+                    .register(within(TIMEOUT), registering.clone())
+                    .await
+                    .map_err(unwrap_error)
+                {
+                    Ok(Ok(registered)) => return Ok(registered),
+                    Ok(Err(RegistryError::Prove { proof })) => {
+                        registering.proof = proof;
+                        continue;
+                    }
+                    Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
+                    Err(error @ CallError::Rejected(_)) => match self.is_recovering().await {
+                        true => format!(
+                            "{error}. If the servers have lost their disks, run `quorate recover`"
+                        ),
+                        false => return Err(RegisterFailed::Rejected(error)),
+                    },
+                    Err(error) => error.to_string(),
                 },
-                Err(error) => error.to_string(),
             };
             if last_error.as_ref() != Some(&error) {
                 tracing::warn!(%error, "cannot register yet; retrying");

@@ -296,6 +296,12 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
     (0..2).for_each(|machine| scene.fleet.kill(machine));
     scene.start(3..4);
     scene.report(&format!("--timeout 1s {} {new}", scene.fleet.addresses[..2].join(" ")));
+    // Another cluster now runs at the replaced address, which the command lines still have.
+    scene.fleet.wipe(2);
+    scene.lines[2] = format!("serve --tls {MACHINE} --cluster {}", scene.addresses(2..3));
+    scene.start(2..3);
+    let write = format!("write k v --server {}", scene.addresses(2..3));
+    wait_until("the other cluster serves", || scene.run(&write).status.success());
     scene.start(0..2);
     scene.wait_for_members(3);
     wait_until("status warns", || {

@@ -4,7 +4,10 @@ use std::process::Output;
 
 use quorate_admin::backup::{AsOf, BackupWriter, Provenance};
 use quorate_client::Client;
-use quorate_harness::{Fleet, TIMEOUT, has_finding, stderr, stdout, wait_until};
+use quorate_harness::attacks::web;
+use quorate_harness::{
+    Fleet, TIMEOUT, free_address, has_finding, quorate, stderr, stdout, wait_until,
+};
 use quorate_protocol::access::{SystemKey, encode};
 use quorate_protocol::command::{Item, STATE_MACHINE_VERSION};
 use quorate_protocol::ids::{LeaseId, Revision};
@@ -112,7 +115,7 @@ fn a_majority_that_returns_retires_and_its_writes_can_be_recovered() {
     let listed = expect(&fleet, &format!("recover --yes --force {cluster}"), 2, "must be chosen");
     let retired = format!("{}/retired/", fleet.addresses[1]);
     let source = listed.split_whitespace().find(|word| word.starts_with(&retired)).unwrap();
-    fleet.run_ok(&["export", "lost.jsonl", "--from", source]);
+    fleet.run_ok(&["backup", "lost.jsonl", "--from", source]);
     expect(&fleet, "import lost.jsonl --merge --dry-run", 0, "different value");
     expect(&fleet, "import lost.jsonl --missing-only", 0, "imported 1 key");
     expect(
@@ -172,6 +175,22 @@ fn a_test_restore_leaves_production_alone() {
     write(&production, "later");
     assert_eq!(production.status()["cluster"], cluster);
     production.wait_whole(3);
+}
+
+#[test]
+fn an_empty_machine_serves_neither_of_two_clusters_in_its_list() {
+    let clusters = [Fleet::founded(1), Fleet::founded(1)];
+    clusters.iter().for_each(|cluster| drop(cluster.run_ok(&["write", "k", "v"])));
+    let mut empty = Fleet::new(1);
+    let list = clusters.each_ref().map(|it| it.addresses[0].as_str()).join(",");
+    let http = free_address();
+    let line = format!("serve --cluster {list} --listen {} --http {http}", empty.addresses[0]);
+    empty.start_command(0, &mut quorate(empty.dir(), &words(&line)));
+    wait_until("it waits", || empty.log(0).contains("belong to different clusters"));
+    let mut connection = web::Connection::open(&http);
+    connection.send("PUT /v1/kv/k", "", "other");
+    assert_eq!(connection.response().0, 503);
+    clusters.iter().for_each(|cluster| drop(expect(cluster, "read k", 0, "v")));
 }
 
 #[test]
