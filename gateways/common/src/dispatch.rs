@@ -21,7 +21,7 @@ use quorate_client::router::{POLL_TIMEOUT, Polled, Router, poll_reply};
 
 /// The maximum size of a mailbox. A mailbox that exceeds this size overflows. Each change adds its own length once,
 /// plus [`LETTER_BYTES`] for each watch that receives the change.
-pub(super) const MAILBOX_BYTES_MAX: usize = 8 << 20;
+const MAILBOX_BYTES_MAX: usize = 8 << 20;
 const LETTER_BYTES: usize = 32;
 
 /// The pause after a poll that returned only unwatched changes. The pause keeps a feed with idle watches from making

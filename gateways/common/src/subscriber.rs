@@ -15,7 +15,7 @@ use quorate_transport::admission::budget::{Budget, Held};
 use quorate_transport::admission::limits::limits;
 use tokio::sync::Notify;
 
-use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchChanges, WatchId};
+use super::dispatch::{Feed, FeedItem, Lags, MailboxId, WatchChanges, WatchId};
 use crate::ticket::PAGE_BYTES;
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router, poll_reply};
@@ -55,7 +55,6 @@ pub struct Subscriber<Encoded: Default> {
     mailbox: MailboxId,
     wake: Arc<Notify>,
     client: Router,
-    budget: Arc<Budget>,
     watches: BTreeMap<WatchId, Watched>,
     /// The watches that are not live. They take turns reading the history.
     lagging: VecDeque<WatchId>,
@@ -87,15 +86,14 @@ struct Watched {
 impl<Encoded: Default> Subscriber<Encoded> {
     /// Creates a subscriber. Undelivered changes count against `budget`.
     #[must_use]
-    pub fn new(feed: Arc<Feed<Encoded>>, client: Router, budget: Arc<Budget>) -> Self {
+    pub fn new(feed: Arc<Feed<Encoded>>, client: Router, budget: &Arc<Budget>) -> Self {
         let wake = Arc::new(Notify::new());
-        let mailbox = feed.lock().open(&budget, wake.clone());
+        let mailbox = feed.lock().open(budget, wake.clone());
         Self {
             feed,
             mailbox,
             wake,
             client,
-            budget,
             watches: BTreeMap::new(),
             lagging: VecDeque::new(),
             revision_bytes_max: HISTORY_PAGE_BYTES,
@@ -337,9 +335,6 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if self.join(id, through).is_err() {
             self.lagging.push_back(id);
         }
-        // Cap the reservation, so that one huge revision leaves enough budget for the responses built from it.
-        let bytes: usize = changes.iter().map(|fed| fed.bytes()).sum();
-        self.handed_out.push(Arc::new(self.budget.hold(bytes.min(MAILBOX_BYTES_MAX))));
         (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
     }
 

@@ -114,11 +114,7 @@ impl WatchStream {
     fn new(caller: Arc<EtcdCaller>, replies: Replies<pb::WatchResponse>) -> Self {
         let feed = caller.machine.feed.clone();
         Self {
-            subscriber: Subscriber::new(
-                feed,
-                caller.client.clone(),
-                caller.account.changes.clone(),
-            ),
+            subscriber: Subscriber::new(feed, caller.client.clone(), &caller.account.changes),
             caller,
             replies,
             open: BTreeMap::new(),

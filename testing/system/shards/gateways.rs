@@ -38,7 +38,7 @@ fn a_move_ends_the_watches_of_a_gateway_that_it_touches_and_no_others() {
     let running = feed.clone();
     cluster.runtime.spawn(async move { running.run().await });
     let mut subscriber =
-        Subscriber::new(feed, own.router().clone(), Arc::new(Budget::new(1 << 20)));
+        Subscriber::new(feed, own.router().clone(), &Arc::new(Budget::new(1 << 20)));
     let options = ReadOptions::default();
     let prefix = |text: &str| Range::prefix(&text.into());
     let before = cluster.block_on(async {
