@@ -1,12 +1,18 @@
 //! The JSON gateway, for clients without gRPC. The format matches etcd's own gateway: 64-bit numbers are strings, bytes
 //! are Base64, and each response of a stream is one line with a `result` field.
 
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io::Write as _;
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
 use quorate_client::router::command::OPERATIONS_MAX;
 use serde_json::json;
 
@@ -47,11 +53,55 @@ pub(crate) fn decode(method: &MethodDescriptor, bytes: &[u8]) -> Result<BytesMut
 
 /// Converts a response from protobuf to JSON.
 pub(crate) fn encode(method: &MethodDescriptor, answer: &[u8]) -> Result<Bytes, Status> {
-    let internal = |why: &dyn std::fmt::Display| Status::new(Code::Internal, why.to_string());
-    let answer = DynamicMessage::decode(method.output(), answer).map_err(|why| internal(&why))?;
+    let mut json = Vec::new();
+    match write_json(&method.output(), answer, &mut json) {
+        Ok(()) => Ok(json.into()),
+        Err(why) => Err(Status::new(Code::Internal, why.to_string())),
+    }
+}
+
+/// Converts one nested message at a time, because the decoded form of a short message takes a hundred times its size.
+fn write_json(
+    kind: &MessageDescriptor,
+    mut message: &[u8],
+    json: &mut Vec<u8>,
+) -> Result<(), Box<dyn Error>> {
+    let mut scalars = Vec::new();
+    let mut nested = BTreeMap::<u32, Vec<&[u8]>>::new();
+    while !message.is_empty() {
+        let field = message;
+        let (number, wire_type) = decode_key(&mut message)?;
+        let mut value = message;
+        skip_field(wire_type, number, &mut message, DecodeContext::default())?;
+        if kind.get_field(number).is_some_and(|it| it.kind().as_message().is_some()) {
+            let length = prost::decode_length_delimiter(&mut value)?;
+            nested.entry(number).or_default().push(&value[..length]);
+        } else {
+            scalars.extend_from_slice(&field[..field.len() - message.len()]);
+        }
+    }
     let options = SerializeOptions::new().use_proto_field_name(true);
-    let json = answer.serialize_with_options(serde_json::value::Serializer, &options);
-    json.map(|json| json.to_string().into()).map_err(|why| internal(&why))
+    DynamicMessage::decode(kind.clone(), Bytes::from(scalars))?
+        .serialize_with_options(&mut serde_json::Serializer::new(&mut *json), &options)?;
+    // Leave the object open for the nested fields.
+    json.pop();
+    for field in kind.fields() {
+        let (Some(values), Kind::Message(kind)) = (nested.get(&field.number()), field.kind())
+        else {
+            continue;
+        };
+        let comma = if json.ends_with(b"{") { "" } else { "," };
+        let (open, close) = if field.is_list() { ("[", "]") } else { ("", "") };
+        write!(json, "{comma}\"{}\":{open}", field.name())?;
+        for value in values {
+            write_json(&kind, value, json)?;
+            json.push(b',');
+        }
+        json.pop();
+        json.extend_from_slice(close.as_bytes());
+    }
+    json.push(b'}');
+    Ok(())
 }
 
 /// The line that ends a stream with an error.

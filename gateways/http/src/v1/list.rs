@@ -90,7 +90,8 @@ pub(super) async fn list(
         }
         return read_key(&caller, key.into(), &headers, ReadParameters { at, level }).await;
     }
-    let _room = caller.reserve_response(2 * PAGE_BYTES).await?;
+    // A page can exceed its size by one value, and JSON escapes can double it.
+    let _room = caller.reserve_response(4 * PAGE_BYTES).await?;
     let whole = Range::prefix(&prefix.unwrap_or_default().into());
     let scope =
         Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;

@@ -19,6 +19,7 @@ use quorate_harness::{
 use quorate_protocol::time::Millis;
 use quorate_transport::admission::budget::Budget;
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -278,7 +279,7 @@ async fn check_announced_size(client: &Client, room: usize, change: Txn) {
     let feed = Feed::<()>::new(client.router().clone());
     let watch = async {
         let budget = Arc::new(Budget::new(room));
-        let mut subscriber = Subscriber::new(feed.clone(), client.router().clone(), budget);
+        let mut subscriber = Subscriber::new(feed.clone(), client.router().clone(), &budget);
         for id in 0..3 {
             subscriber.add(id, Range::all(), None, Default::default()).await.unwrap();
         }
@@ -291,6 +292,8 @@ async fn check_announced_size(client: &Client, room: usize, change: Txn) {
             let bytes: usize = deliveries.iter().map(Delivery::bytes).sum();
             assert!(bytes <= announced, "{bytes} bytes instead of {announced}");
             assert!(deliveries.iter().all(|it| it.bytes() > 100_000));
+            // A consumer that is slow to send these must not use up the room for its user's requests.
+            assert!(budget.held() <= room);
             served += deliveries.len();
         }
     };
@@ -319,6 +322,29 @@ fn watches_get_no_more_than_was_announced() {
         }
         let delete = Operation::Delete(Delete::of(Range::all()));
         check_announced_size(&client, 0, Txn::of([delete])).await;
+    });
+}
+
+#[test]
+fn a_json_response_with_many_keys_takes_little_more_memory_than_its_text() {
+    block_on(async {
+        let machine = Machine::plain().await;
+        let client = connect_as([&machine.server], Default::default()).await.unwrap();
+        let put = |key: usize| Operation::Put(Put::of(format!("k{key}").into(), "v".into()));
+        client.router().txn(Txn::of(Vec::from_iter((0..4_000).map(put)))).await.unwrap();
+        let peak_kib = || {
+            let status =
+                std::fs::read_to_string(format!("/proc/{}/status", machine.pid())).unwrap();
+            let peak = status.split("VmHWM:").nth(1).unwrap().split_whitespace().next();
+            peak.unwrap().parse::<usize>().unwrap()
+        };
+        let before = peak_kib();
+        let all = json!({ "request_range": { "key": "aw==", "range_end": "bA==" } });
+        let (status, text) =
+            web::etcd(&machine.etcd, "kv/txn", "", &json!({ "success": vec![all; 15] }));
+        assert_eq!((status, text.matches("mod_revision").count()), (200, 60_000));
+        let grown = (peak_kib() - before) >> 10;
+        assert!(grown < 64, "it grew by {grown} MiB");
     });
 }
 
