@@ -14,6 +14,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
 use quorate_server::shell::state_file::{self, StateFileError};
+use quorate_transport::{Credentials, KnownCluster};
 
 use crate::embedded::RunningMachine;
 use crate::keeper::{Home, Keeper, Layout, Roles};
@@ -99,6 +100,7 @@ impl Machine {
         servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let relay = self.relay.then(|| relay::start(&process, &port, servers.clone(), own_node));
         let relay = relay.transpose()?.flatten();
+        let known = KnownCluster::with_credentials(Credentials::machine(process.tls()));
         let config = quorate_server::Config {
             data: data.join("server"),
             tls: process.tls(),
@@ -107,7 +109,7 @@ impl Machine {
             address: address.clone(),
             servers: cluster,
             node_cluster: cluster_of_node(&data.join("node")),
-            has_node: !self.witness,
+            node: (!self.witness).then(|| known.clone()),
             zone: self.zone,
             relay: relay.clone(),
             keeper: Some(keeper.inbox()),
@@ -124,6 +126,7 @@ impl Machine {
         }
         let placement = NodePlacement {
             is_observer: false,
+            cluster: known,
             address: node_address,
             public_address: advertised(
                 self.node.public_address.as_deref(),

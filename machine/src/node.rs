@@ -8,7 +8,7 @@ use quorate_process::port::{Port, with_port};
 use quorate_process::{Error, Process, Stop};
 use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_transport::relay::forward::Relay;
-use quorate_transport::{Credentials, KnownCluster, OwnNode};
+use quorate_transport::{KnownCluster, OwnNode};
 
 use crate::gateways;
 use crate::keeper::Keeper;
@@ -57,6 +57,7 @@ pub(crate) fn advertised(address: Option<&str>, port: u16) -> Result<Option<Stri
 /// The role, addresses and data directory of a node or an observer.
 pub(crate) struct NodePlacement {
     pub(crate) is_observer: bool,
+    pub(crate) cluster: KnownCluster,
     pub(crate) address: String,
     pub(crate) public_address: Option<String>,
     pub(crate) servers: Vec<String>,
@@ -74,9 +75,16 @@ pub(crate) fn run(
     options: NodeOptions,
     adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
 ) -> Result<(), Error> {
-    let NodePlacement { is_observer, address, public_address, servers, data, relay, keeper } =
-        placement;
-    let cluster = KnownCluster::with_credentials(Credentials::machine(process.tls()));
+    let NodePlacement {
+        is_observer,
+        cluster,
+        address,
+        public_address,
+        servers,
+        data,
+        relay,
+        keeper,
+    } = placement;
     // Also allow the machines' own host names, because the operator chose those too.
     let own_names = servers.iter().chain([&address]).chain(&public_address);
     let mut hosts = options.http_hosts;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use quorate_process::{Error, Options, Process, ProcessMode, Role};
 use quorate_protocol::access::Principal;
+use quorate_transport::{Credentials, KnownCluster};
 
 use crate::keeper::{Home, Keeper, Layout, Roles};
 use crate::node::{self, NodeOptions, NodePlacement, advertised};
@@ -49,7 +50,7 @@ impl Server {
             address,
             servers: cluster,
             node_cluster: None,
-            has_node: false,
+            node: None,
             zone: None,
             relay,
             keeper: Some(keeper.inbox()),
@@ -97,6 +98,7 @@ impl Node {
         let relay =
             relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
         let placement = NodePlacement {
+            cluster: KnownCluster::with_credentials(Credentials::machine(process.tls())),
             keeper,
             is_observer: false,
             address,
@@ -134,6 +136,7 @@ impl Observer {
         let home = Home { dir: data.clone(), layout: Layout::Node };
         let roles = Roles { configured: machines.clone(), ..Roles::default() };
         let placement = NodePlacement {
+            cluster: KnownCluster::with_credentials(Credentials::machine(process.tls())),
             keeper: Keeper::start(&process, home, roles)?,
             is_observer: true,
             address: port.bound.to_string(),

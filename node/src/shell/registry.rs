@@ -8,6 +8,7 @@ use quorate_protocol::rpc::recovery::Identity;
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
+use quorate_protocol::view::node_beside;
 use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::leader::{RegistryLink, ask_leader};
 use quorate_transport::dial::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
@@ -125,15 +126,28 @@ impl Servers {
         identify_all(addresses, self.cluster.credentials()).await
     }
 
-    /// Returns two addresses in different clusters, if this node has no cluster yet and could join either.
-    async fn find_two_clusters(&self) -> Option<[String; 2]> {
+    /// Returns the reason why a node without a cluster cannot tell which one to join. Its list may predate the
+    /// replacement of a machine, and a test restore may run at that machine's address.
+    async fn find_doubt(&self, own_address: &str) -> Option<String> {
         if self.cluster.id() != ClusterId::default() || self.given.len() < 2 {
             return None;
         }
-        let found = self.identify().await.into_iter().map(|(at, it)| (at, it.disk.cluster));
-        let mut found = found.filter(|(_, cluster)| *cluster != ClusterId::default());
-        let (one, first) = found.next()?;
-        found.find(|(_, cluster)| *cluster != first).map(|(other, _)| [one, other])
+        let mut found = self.identify().await;
+        found.retain(|(_, it)| it.disk.cluster != ClusterId::default());
+        let (one, Identity { disk, lineage, servers, .. }) = found.first()?;
+        if let Some((other, _)) = found.iter().find(|(_, it)| it.disk.cluster != disk.cluster) {
+            return Some(format!("{one} and {other} belong to different clusters"));
+        }
+        let is_own = |server: &str| node_beside(server).is_some_and(|node| node == own_address);
+        if lineage.predecessors.is_empty() || servers.iter().any(|it| is_own(it)) {
+            return None;
+        }
+        let known = Vec::from_iter(found.iter().map(|(at, _)| at).chain(servers));
+        let mut given = self.given.iter().map(Link::address);
+        let other = given.find(|at| !is_own(at) && known.iter().all(|it| it != at))?;
+        Some(format!(
+            "{one} belongs to a restored cluster that lists neither this machine nor {other}"
+        ))
     }
 
     /// Registers, and tries again until a server accepts or refuses.
@@ -145,10 +159,9 @@ impl Servers {
         let mut wait = REGISTER_AGAIN_MIN;
         let mut last_error = None;
         loop {
-            let error = match self.find_two_clusters().await {
-                Some([one, other]) => format!(
-                    "{one} and {other} belong to different clusters; start this machine with the \
-                     addresses of only one cluster"
+            let error = match self.find_doubt(&registering.address).await {
+                Some(doubt) => format!(
+                    "{doubt}; start this machine with the current addresses of the cluster that it should join"
                 ),
                 None => match registry
                     .register(within(TIMEOUT), registering.clone())

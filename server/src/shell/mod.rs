@@ -91,8 +91,8 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The cluster of the node on the same machine. If set, no new cluster is founded, unless `servers` is empty.
     pub node_cluster: Option<ClusterId>,
-    /// Whether a node runs on the same machine, at the next port.
-    pub has_node: bool,
+    /// What the node on the same machine, at the next port, knows about its cluster. `None` if there is no such node.
+    pub node: Option<KnownCluster>,
     /// The zone of the machine, which is used only for reporting.
     pub zone: Option<String>,
     /// Relays the connections of clients that want to reach another process through this port.
@@ -129,6 +129,7 @@ pub struct Server {
     state_file: StateFile,
     start: Start,
     known: KnownCluster,
+    node: Option<KnownCluster>,
     zone: Option<String>,
     progress: ThreadProgress,
     relay: Option<Relay>,
@@ -169,13 +170,15 @@ impl Server {
         }
         let mut servers = config.servers.clone();
         servers.sort();
-        let Config { node_cluster, has_node, has_retired_data, .. } = *config;
+        let Config { node_cluster, has_retired_data, .. } = *config;
+        let has_node = config.node.is_some();
         let start =
             Start { record, address, servers, new, node_cluster, has_node, has_retired_data };
         Ok(Self {
             state_file,
             start,
             known,
+            node: config.node.clone(),
             zone: config.zone.clone(),
             progress: config.progress.clone(),
             relay: config.relay.clone(),
@@ -199,13 +202,13 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, zone, progress, relay, keeper } = self;
+        let Self { state_file, start, known, node, zone, progress, relay, keeper } = self;
         let listener =
             Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
         let save = move |record: &Record| state_file.save(record);
         run(
             start,
-            known,
+            (known, node),
             zone,
             progress,
             save,
@@ -219,7 +222,7 @@ impl Server {
 /// The event loop. `save` makes a record durable.
 async fn run(
     start: Start,
-    known: KnownCluster,
+    (known, node): (KnownCluster, Option<KnownCluster>),
     zone: Option<String>,
     progress: ThreadProgress,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
@@ -250,6 +253,7 @@ async fn run(
             incompatible,
         },
         known,
+        node,
         zone,
         progress,
         logged: Logged::Follows,
@@ -378,6 +382,7 @@ struct Shell {
     incompatible: BTreeSet<String>,
     forwarder: Forwarder,
     known: KnownCluster,
+    node: Option<KnownCluster>,
     zone: Option<String>,
     progress: ThreadProgress,
     disk: Disk,
@@ -432,9 +437,7 @@ impl Shell {
             return responder
                 .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
         }
-        if let Some((_, leader)) =
-            self.member.leader_to_ask().filter(|_| Forwarder::takes(&request))
-        {
+        if let Some((_, leader)) = self.leader_to_ask().filter(|_| Forwarder::takes(&request)) {
             let is_machine = *who == Principal::Machine;
             return self.forwarder.forward((leader, &self.known), request, is_machine, responder);
         }
@@ -468,6 +471,12 @@ impl Shell {
         self.step(Event::PeerRequest(call, to, question));
     }
 
+    /// An empty server speaks for a cluster only once its node has joined it. The list may lead to the wrong one.
+    fn leader_to_ask(&self) -> Option<(ClusterId, String)> {
+        let joined = self.node.as_ref()?.id();
+        self.member.leader_to_ask().filter(|(cluster, _)| *cluster == joined)
+    }
+
     fn next_call(&mut self) -> CallId {
         self.last_call += 1;
         CallId(self.last_call)
@@ -482,7 +491,7 @@ impl Shell {
         if let Some(event) = happened.filter(|_| !effects.is_empty()) {
             tracing::trace!(event, ?effects, "step");
         }
-        if let Some((cluster, _)) = self.member.leader_to_ask() {
+        if let Some((cluster, _)) = self.leader_to_ask() {
             self.known.set_id(cluster);
         }
         self.log_election();

@@ -23,7 +23,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         tls: None,
         progress: ThreadProgress::default(),
         node_cluster: None,
-        has_node: false,
+        node: None,
         zone: None,
         relay: None,
         keeper: None,
@@ -40,7 +40,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
     // The server writes its record as soon as it becomes the leader.
     let running = run(
         start,
-        known,
+        (known, None),
         None,
         progress,
         |_| panic!("the disk thread dies"),

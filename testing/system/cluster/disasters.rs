@@ -274,10 +274,10 @@ fn an_old_majority_finds_the_successor_on_machines_that_its_command_line_lacks()
 
 /// Replaces the third of three machines with a fourth, which the command lines of the first two lack.
 fn with_a_replaced_machine() -> (Scene, [String; 2]) {
-    let mut scene = Scene::new(4);
+    let mut scene = Scene::new(5);
     let [replaced, new] = [2, 3].map(|machine| scene.fleet.addresses[machine].clone());
     scene.asked = 0..2;
-    scene.lines = vec![format!("serve --tls {MACHINE} --cluster {}", scene.addresses(0..3)); 4];
+    scene.lines = vec![format!("serve --tls {MACHINE} --cluster {}", scene.addresses(0..3)); 5];
     scene.lines[3] = format!("serve --tls {MACHINE} --cluster {},{new}", scene.addresses(0..2));
     scene.start(0..3);
     scene.begin(3);
@@ -298,8 +298,11 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
     scene.report(&format!("--timeout 1s {} {new}", scene.fleet.addresses[..2].join(" ")));
     // Another cluster now runs at the replaced address, which the command lines still have.
     scene.fleet.wipe(2);
-    scene.lines[2] = format!("serve --tls {MACHINE} --cluster {}", scene.addresses(2..3));
-    scene.start(2..3);
+    let list = format!("{},{}", scene.addresses(2..3), scene.addresses(4..5));
+    for machine in [2, 4] {
+        scene.lines[machine] = format!("serve --tls {MACHINE} --cluster {list}");
+        scene.start(machine..machine + 1);
+    }
     let write = format!("write k v --server {}", scene.addresses(2..3));
     wait_until("the other cluster serves", || scene.run(&write).status.success());
     scene.start(0..2);
@@ -307,6 +310,8 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
     wait_until("status warns", || {
         scene.status()["findings"].to_string().contains("retired_writes")
     });
+    let other = stdout(&scene.run(&format!("status --json --server {}", scene.addresses(2..3))));
+    assert_eq!(serde_json::from_str::<Json>(&other).unwrap()["nodes"].as_array().unwrap().len(), 2);
 }
 
 #[test]

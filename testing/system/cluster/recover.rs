@@ -190,7 +190,27 @@ fn an_empty_machine_serves_neither_of_two_clusters_in_its_list() {
     let mut connection = web::Connection::open(&http);
     connection.send("PUT /v1/kv/k", "", "other");
     assert_eq!(connection.response().0, 503);
-    clusters.iter().for_each(|cluster| drop(expect(cluster, "read k", 0, "v")));
+    for cluster in &clusters {
+        let list = format!("{},{}", empty.addresses[0], cluster.addresses[0]);
+        expect(cluster, &format!("write k new --if-value v --server {list}"), 0, "");
+        expect(cluster, "read k", 0, "new");
+    }
+}
+
+#[test]
+fn an_empty_machine_joins_a_restored_cluster_only_if_their_lists_agree() {
+    let mut fleet = Fleet::new(3);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    let [restored, second, third] = [0, 1, 2].map(|machine| fleet.addresses[machine].clone());
+    expect(&fleet, &format!("recover {restored} --yes --from nothing"), 0, "recovered");
+    for machine in [1, 2] {
+        fleet.start(machine, 3, &[]);
+        wait_until("it waits", || fleet.log(machine).contains("lists neither this machine nor"));
+    }
+    fleet.wait_whole(1);
+    fleet.run_ok(&["machine", "add", &second, &third]);
+    fleet.wait_whole(3);
 }
 
 #[test]
