@@ -61,6 +61,7 @@ pub(crate) fn encode(method: &MethodDescriptor, answer: &[u8]) -> Result<Bytes, 
 }
 
 /// Converts one nested message at a time, because the decoded form of a short message takes a hundred times its size.
+/// etcd's messages have no maps and no well-known types, which would need their own forms.
 fn write_json(
     kind: &MessageDescriptor,
     mut message: &[u8],

@@ -161,7 +161,8 @@ impl Servers {
         loop {
             let error = match self.find_doubt(&registering.address).await {
                 Some(doubt) => format!(
-                    "{doubt}; start this machine with the current addresses of the cluster that it should join"
+                    "{doubt}. If the list is outdated, start this machine with the current addresses of its \
+                     cluster. If it is a new machine, continue with `quorate machine add` or `replace`"
                 ),
                 None => match registry
                     .register(within(TIMEOUT), registering.clone())

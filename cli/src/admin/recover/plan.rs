@@ -78,8 +78,9 @@ pub(super) fn refusal(obstacle: Obstacle, named: &[String]) -> Failure {
     match obstacle {
         Obstacle::NotNamed(others) => {
             let (named, others) = (named.join(" "), others.join(" "));
-            unchanged(&format!("these machines belong to the cluster, but were not named: {others}")).hint(format!(
-                "to test a backup, start the test machines with their own --cluster list instead. To REPLACE this cluster, \
+            unchanged(&format!("these machines belong to the cluster or to its --cluster lists, but were not named: {others}")).hint(format!(
+                "to test a backup, start the test machines with their own --cluster list instead. If one of those addresses \
+                 now belongs to another cluster, remove it from the --cluster lists. To REPLACE this cluster, \
                  name all its machines, even lost ones; they give up their data: `quorate recover {named} {others}`"
             ))
         }
