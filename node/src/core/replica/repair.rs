@@ -92,8 +92,8 @@ impl Replica {
         let Some(snapshot) = outcome else { return };
         if snapshot.index < self.log.epochs.base().index {
             // The snapshot is older than the start of the log. Discard the snapshot and keep the log, because other
-            // nodes may depend on its entries.
-            return;
+            // nodes may depend on its entries. The next round then shows the coordinator that this node has no state.
+            return effects.push(Effect::DiscardState);
         }
         self.needs_snapshot = false;
         self.has_copied = true;
