@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::time::Moment;
+use quorate_store::Store;
 
 use super::FirstViolation;
 
@@ -53,7 +54,9 @@ impl Leases {
     }
 
     /// Records a recovery, whose first state has the lock under this lease. Any other holder has lost its write.
-    pub(super) fn recovered(&mut self, holder: Option<LeaseId>) {
+    /// The expiry of a lease that is in this state was a write too, and is lost.
+    pub(super) fn recovered(&mut self, first: &Store, holder: Option<LeaseId>) {
+        self.ended.retain(|lease, _| first.lease(*lease).is_none());
         self.holder = self.holder.filter(|it| Some(*it) == holder);
     }
 

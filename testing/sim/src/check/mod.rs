@@ -140,18 +140,19 @@ impl Checks {
     }
 
     /// Checks a recovery. The checkers of machines then start anew from the founders' `record`, and those of clients continue.
-    /// `lock_holder` is the lease of the lock in the first state.
+    /// `lock_holder` is the lease of the lock in the `first` state.
     pub(crate) fn recovered(
         &mut self,
         recovered: history::Recovered<'_>,
         record: &Record,
+        first: &Store,
         lock_holder: Option<LeaseId>,
     ) {
         if self.violation().is_some() {
             return;
         }
         self.applied.recovered(recovered);
-        self.leases.recovered(lock_holder);
+        self.leases.recovered(first, lock_holder);
         let state = record.state().expect("a founder has a registry");
         self.spec.recovered(record.step(), state);
         self.durable = durable::Durable::default();

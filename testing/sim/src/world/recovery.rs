@@ -326,7 +326,7 @@ impl World {
         let lock_holder = store.items(&Range::Key(lock())).next().map(|item| item.lease);
         let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} founds from {kept:?}: {founding:?}"));
-        self.checks.recovered(recovered, &record, lock_holder);
+        self.checks.recovered(recovered, &record, &store, lock_holder);
         self.written = Written::after(record.step());
         self.start_successor(&founding, &start, is_interrupted);
     }
