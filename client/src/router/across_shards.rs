@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::clusters::{Clusters, backoff};
 use super::options::ReadOptions;
 use super::shard::Shard;
-use crate::connection::core::{Delivery, Route};
+use crate::connection::core::{Backoff, Delivery, Route};
 use crate::error::Error;
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
@@ -157,8 +157,9 @@ impl Shards for AcrossShards<'_> {
             *shortest = took.into_iter().chain(*shortest).min();
             shortest.unwrap_or_default()
         };
-        // An attempt without enough time would end with a timeout, which hides the reason for the retries.
-        if wait + shortest * 2 >= time_left(self.deadline) {
+        if wait + Duration::from(Backoff::time_for_retry(shortest.into()))
+            >= time_left(self.deadline)
+        {
             return Err(Error::unavailable(why));
         }
         sleep(wait).await;

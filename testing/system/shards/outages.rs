@@ -120,10 +120,12 @@ fn a_participant_of_a_dead_client_is_unlocked_as_the_deciding_shard_says() {
     // Only the deciding shard knows the outcome.
     let waits = cluster.block_on(cluster.operator.status(3)).unwrap().prepared;
     assert_eq!(waits, [(ShardId(2), 1)]);
-    let brief = ChangeOptions::default().timeout(BRIEF);
-    let locked = cluster.block_on(client.router().txn_with(Txn::put("3/abandoned", ""), brief));
-    let why = format!("shard 3: {}", CommandError::Locked);
-    assert_eq!(locked.unwrap_err(), Error::Unavailable { why });
+    let rival = ShardCommand::Prepare {
+        attempt: Attempt { id: AttemptId(3), ..committed },
+        txn: Txn::put("3/abandoned", ""),
+    };
+    let locked = cluster.block_on(cluster.operator.send(3, rival));
+    assert_eq!(locked, Err(Error::Failed(CommandError::Locked)));
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/abandoned"), "");
 

@@ -1,7 +1,9 @@
 //! Bounded exponential backoff with jitter, for the delays between attempts.
 
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::context::TIME_MIN;
 
 /// The first delay. A planned change of coordinator takes a few milliseconds.
 const WAIT_FIRST_US: u64 = 1_000;
@@ -25,6 +27,13 @@ impl Backoff {
         let step = (0..earlier.min(16)).fold(WAIT_FIRST_US, |step, _| step * 3 / 2);
         let half = step.min(WAIT_MAX_US) / 2;
         half + random % (half + 1)
+    }
+
+    /// Returns the time that must remain for a retry, if an earlier attempt took `round_trip`. A later retry would
+    /// probably time out, which hides the reason for the retries and leaves the outcome of a change unknown.
+    #[must_use]
+    pub fn time_for_retry(round_trip: Millis) -> Millis {
+        Millis(round_trip.0 * 2 + TIME_MIN.0)
     }
 
     /// Returns the time at which the next delay ends.

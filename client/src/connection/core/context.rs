@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// The minimum time between the start of a call and the request's deadline. If a call with less time fails, the failure
 /// says nothing about the cluster.
-const TIME_MIN: Millis = Millis(20);
+pub(super) const TIME_MIN: Millis = Millis(20);
 
 /// An input for one request.
 #[derive(Debug)]

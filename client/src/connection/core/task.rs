@@ -254,8 +254,7 @@ fn fits(command: &Command, answer: &Answer) -> bool {
 /// Schedules a retry after a cross-shard transaction has locked a key. Fails if the retry would be past the deadline.
 fn wait_for_lock(backoff: &mut Backoff, cx: &mut Context<'_>) -> TaskResult {
     let end = backoff.next(cx.now, &mut cx.shared.rng);
-    // Leave time for the answer. Otherwise the request would time out, and its outcome would be unknown.
-    if end + cx.since_last_call().times(2) >= cx.waiting.deadline {
+    if end + Backoff::time_for_retry(cx.since_last_call()) >= cx.waiting.deadline {
         return Some(Err(still_locked()));
     }
     cx.wake_at(end);

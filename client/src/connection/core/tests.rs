@@ -1,6 +1,6 @@
 //! Tests for cases that the simulator does not reach or does not check.
 
-use quorate_protocol::command::{Answer, Command, Txn};
+use quorate_protocol::command::{Answer, Command, CommandError, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index};
 use quorate_protocol::rpc::kv::{
@@ -301,4 +301,26 @@ fn the_round_for_a_slow_call_does_not_wait_for_the_same_node() {
     shell.begin(write(delivery));
     shell.run_timer();
     assert_eq!(shell.asked(), ["a:1", "b:2"]);
+}
+
+#[test]
+fn a_locked_key_is_not_tried_again_just_before_the_deadline() {
+    let (mut shell, _) = Shell::connected();
+    // The delays are random, so the last attempt of each request starts at a different time.
+    for _ in 0..10 {
+        let deadline = shell.now + TIMEOUT;
+        shell.begin(write(Delivery::NewToken));
+        while shell.outcome().is_none() {
+            if shell.call().is_none() {
+                shell.run_timer();
+                continue;
+            }
+            assert!(shell.now + context::TIME_MIN <= deadline);
+            let answer = Answer::Failed(CommandError::Locked);
+            let entry_id = EntryId::ZERO;
+            shell.answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }));
+        }
+        let Some(Err(error)) = shell.outcome() else { panic!("{:?}", shell.outcome()) };
+        assert_eq!(*error, Error::unavailable(CommandError::Locked.to_string()));
+    }
 }
