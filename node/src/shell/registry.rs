@@ -155,34 +155,12 @@ impl Servers {
         &self,
         mut registering: RegisterRequest,
     ) -> Result<Registered, RegisterFailed> {
-        let registry = RegistryClient::from(self.clone());
         let mut wait = REGISTER_AGAIN_MIN;
         let mut last_error = None;
         loop {
-            let error = match self.find_doubt(&registering.address).await {
-                Some(doubt) => format!(
-                    "{doubt}. If the list is outdated, start this machine with the current addresses of its \
-                     cluster. If it is a new machine, continue with `quorate machine add` or `replace`"
-                ),
-                None => match registry
-                    .register(within(TIMEOUT), registering.clone())
-                    .await
-                    .map_err(unwrap_error)
-                {
-                    Ok(Ok(registered)) => return Ok(registered),
-                    Ok(Err(RegistryError::Prove { proof })) => {
-                        registering.proof = proof;
-                        continue;
-                    }
-                    Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
-                    Err(error @ CallError::Rejected(_)) => match self.is_recovering().await {
-                        true => format!(
-                            "{error}. If the servers have lost their disks, run `quorate recover`"
-                        ),
-                        false => return Err(RegisterFailed::Rejected(error)),
-                    },
-                    Err(error) => error.to_string(),
-                },
+            let error = match self.try_register(&mut registering).await? {
+                Ok(registered) => return Ok(registered),
+                Err(error) => error,
             };
             if last_error.as_ref() != Some(&error) {
                 tracing::warn!(%error, "cannot register yet; retrying");
@@ -190,6 +168,35 @@ impl Servers {
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(REGISTER_AGAIN_MAX);
+        }
+    }
+
+    /// The inner error is the reason to try again later.
+    async fn try_register(
+        &self,
+        registering: &mut RegisterRequest,
+    ) -> Result<Result<Registered, String>, RegisterFailed> {
+        let registry = RegistryClient::from(self.clone());
+        loop {
+            if let Some(doubt) = self.find_doubt(&registering.address).await {
+                return Ok(Err(format!(
+                    "{doubt}. If the list is outdated, start this machine with the current addresses of its \
+                     cluster. If it is a new machine, continue with `quorate machine add` or `replace`"
+                )));
+            }
+            let answer = registry.register(within(TIMEOUT), registering.clone()).await;
+            match answer.map_err(unwrap_error) {
+                Ok(Ok(registered)) => return Ok(Ok(registered)),
+                Ok(Err(RegistryError::Prove { proof })) => registering.proof = proof,
+                Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
+                Err(error @ CallError::Rejected(_)) if self.is_recovering().await => {
+                    return Ok(Err(format!(
+                        "{error}. If the servers have lost their disks, run `quorate recover`"
+                    )));
+                }
+                Err(error @ CallError::Rejected(_)) => return Err(RegisterFailed::Rejected(error)),
+                Err(error) => return Ok(Err(error.to_string())),
+            }
         }
     }
 }
