@@ -205,7 +205,13 @@ impl Operator {
     /// Empties a shard, removes it, and perhaps stops its machines.
     pub(super) async fn remove(&self, shard: ShardId) {
         let world = &self.0.world;
+        let mut attempts = 0;
         while self.send(shard, ShardCommand::Retire).await.is_err() {
+            attempts += 1;
+            if attempts % 100 == 0 && !world.is_stormy() {
+                // A delayed command may have set the quota again.
+                self.restore_access().await;
+            }
             let order = ShardCommand::Order { range: Range::all(), to: ShardId::FIRST };
             drop(self.send(shard, order).await);
             world.sleep(RETRY_PAUSE).await;
