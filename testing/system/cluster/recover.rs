@@ -178,6 +178,29 @@ fn a_test_restore_leaves_production_alone() {
 }
 
 #[test]
+fn a_test_machine_that_has_joined_production_is_told_how_to_leave() {
+    let production = Fleet::founded(3);
+    write(&production, "k");
+    let mut test = Fleet::new(1);
+    let (own, other) = (test.addresses[0].clone(), &production.addresses[0]);
+    let line =
+        format!("serve --cluster {own},{other} --listen {own} --data {}", test.data(0).display());
+    test.start_command(0, &mut quorate(test.dir(), &words(&line)));
+    let has_joined = || stdout(&production.run(&["status"])).contains("4 machines");
+    wait_until("it joins", has_joined);
+    let recover = format!("recover {own} --yes --from {other}");
+    expect(&test, &recover, 3, "first remove them from it with `quorate machine remove`");
+
+    production.run_ok(&["machine", "remove", &own]);
+    lose(&mut test, &[0]);
+    start(&mut test, &[0]);
+    test.wait_whole(1);
+    expect(&test, &recover, 0, "recovered");
+    expect(&test, "read k", 0, "v");
+    production.wait_whole(3);
+}
+
+#[test]
 fn an_empty_machine_serves_neither_of_two_clusters_in_its_list() {
     let clusters = [Fleet::founded(1), Fleet::founded(1)];
     clusters.iter().for_each(|cluster| drop(cluster.run_ok(&["write", "k", "v"])));

@@ -24,7 +24,7 @@ use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{Founding, StateSummary};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
-use quorate_server::recovery::founding;
+use quorate_server::recovery::{Findings, founding};
 use quorate_store::Store;
 use serde_json::json;
 
@@ -52,9 +52,12 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     if args.delete_retired {
         return delete_retired(&machines, args.yes, format).await;
     }
+    let check = |findings: &Findings| {
+        findings.check(&named, &args.force).map_err(|why| plan::refusal(why, findings, &named))
+    };
     let mut survey = Survey::take(&machines, args.from.as_deref()).await?;
     show(format, &plan::sources(&survey.findings, &machines))?;
-    survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
+    check(&survey.findings)?;
     let mut kept = survey.choose()?;
     let mut store = survey.load(kept).await?;
     show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
@@ -68,7 +71,7 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     now.check_unchanged(&machines)?;
     now.check_resources(store.bytes() as u64)?;
     survey.findings.machines = now.surveys();
-    survey.findings.check(&named, &args.force).map_err(|why| plan::refusal(why, &named))?;
+    check(&survey.findings)?;
     let (planned, before) = (kept, survey.states());
     let waiting = now.retire().await.map_err(|it| it.hint(RUN_AGAIN))?;
     survey.note_retired(&now, &waiting);

@@ -73,15 +73,28 @@ pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {
     [table(&rows)].into_iter().chain(silent).collect()
 }
 
-pub(super) fn refusal(obstacle: Obstacle, named: &[String]) -> Failure {
+pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String]) -> Failure {
     let unchanged = |why: &str| Failure::refused(format!("nothing was changed: {why}"));
     match obstacle {
         Obstacle::NotNamed(others) => {
-            let (named, others) = (named.join(" "), others.join(" "));
-            unchanged(&format!("these machines belong to the cluster or to its --cluster lists, but were not named: {others}")).hint(format!(
-                "to test a backup, start the test machines with their own --cluster list instead. If one of those addresses \
-                 now belongs to another cluster, remove it from the --cluster lists. To REPLACE this cluster, \
-                 name all its machines, even lost ones; they give up their data: `quorate recover {named} {others}`"
+            let mut reached = findings.machines.iter().flat_map(|it| &it.reaches);
+            let (relation, remedy) = match reached.any(|(address, _)| others.contains(address)) {
+                true => (
+                    "are in one cluster with the named ones",
+                    "if test machines have joined that cluster by mistake, first remove them from it with `quorate machine \
+                     remove`. Then start them empty, with their own --cluster list",
+                ),
+                false => (
+                    "belong to the cluster or to its --cluster lists",
+                    "to test a backup, start the test machines with their own --cluster list instead. If one of those \
+                     addresses now belongs to another cluster, remove it from the --cluster lists",
+                ),
+            };
+            let others = others.join(" ");
+            unchanged(&format!("these machines {relation}, but were not named: {others}")).hint(format!(
+                "{remedy}. To REPLACE the cluster, name all its machines, even lost ones; they give up their data. \
+                 Repeat this command with these addresses: {} {others}",
+                named.join(" ")
             ))
         }
         Obstacle::NoServer => unchanged("no server has answered").hint("start one, and name its address too"),
@@ -146,8 +159,8 @@ pub(super) fn describe(
     }
     if kept.is_none() || !findings.loses_nothing(source) {
         lines.push(
-            "Nothing can stop a majority of the old machines that does not reach the new cluster, so make sure that \
-             they are down."
+            "A majority of the old machines that is only frozen or cut off can accept writes until it has found the new \
+             cluster, so make sure that they are down."
                 .to_owned(),
         );
     }
