@@ -2,7 +2,7 @@
 
 use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{
-    Attempt, Command, Cursor, Operation, Plan, Range, SetCursor, ShardCommand, Txn,
+    Attempt, Command, Operation, Plan, Range, SetCursor, ShardCommand, Txn,
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, ClusterId, LeaseId, Revision, ShardId};
