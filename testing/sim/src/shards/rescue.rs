@@ -181,8 +181,13 @@ impl Rescue {
                 self.world.sleep(RETRY_PAUSE).await;
                 continue;
             };
+            // The command fails unless the first shard has admitted the successor, and the operator then repeats it.
+            let (site, lineage) = (self.world.site(id), self.world.lineage(id));
+            let is_admitted = succession(&statuses[&ShardId::FIRST], id, &site, &lineage).is_none();
             match next_step(id, gone, &statuses) {
-                Step::Ready(plan) if earlier.as_ref() == Some(&plan) => return (plan, statuses),
+                Step::Ready(plan) if is_admitted && earlier.as_ref() == Some(&plan) => {
+                    return (plan, statuses);
+                }
                 Step::Ready(plan) => last = Some(plan),
                 Step::Send(to, command) => drop(self.operator.send(to, command).await),
                 Step::Wait(obstacle) => self.clear(obstacle).await,
