@@ -1,7 +1,8 @@
 //! Checks that every acknowledged or applied entry is on the disks of at least half of the cluster's machines.
 //!
 //! The checker counts machines rather than members, and tracks them independently of the code under test. A machine
-//! belongs to the cluster if it is a founder or has ever been a member, until the operator removes it.
+//! belongs to the cluster if it is a founder or has ever been a member, until the operator removes it. A node whose disk
+//! was replaced before its first view became active has never made its machine a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,9 +34,14 @@ impl Copies {
         let is_first = self.registry.is_none();
         for (node, known) in state.directory.iter() {
             let Some(host) = host_of(&known.address) else { continue };
+            let is_replaced = state
+                .directory
+                .iter()
+                .any(|(later, it)| later > node && it.address == known.address);
+            let is_member = members.contains(*node) && !is_replaced;
             if known.removed {
                 self.machines.remove(&host);
-            } else if members.contains(*node) || (is_first && !known.lost_data) {
+            } else if is_member || (is_first && !known.lost_data) {
                 self.machines.insert(host);
             }
         }

@@ -270,7 +270,9 @@ impl World {
             }
             Out::Broken(why) => self.report_failure(format!("h{host}: {why}")),
             Out::Exit(why) => {
-                if why.starts_with(REFUSED) {
+                let has_damaged_itself =
+                    why.contains("does not match its hash") && !self.checks.may_differ;
+                if why.starts_with(REFUSED) || has_damaged_itself {
                     self.report_failure(format!("h{host}: {why}"));
                 }
                 self.figures.count("gave up");
