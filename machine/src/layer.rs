@@ -9,6 +9,7 @@ use quorate_http::Extension;
 use quorate_process::{Error, Process};
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{KnownCluster, OwnNode};
+use tokio::sync::watch;
 
 /// An optional part of a machine, which runs beside its node or observer and uses the store as a client.
 pub trait Layer: Send {
@@ -17,6 +18,19 @@ pub trait Layer: Send {
     /// # Errors
     /// An error prevents the machine from starting.
     fn start(self: Box<Self>, assembly: &mut Assembly<'_>) -> Result<(), Error>;
+
+    /// Returns the archive in which this layer keeps a copy of the cluster, if it does.
+    fn archive(&self) -> Option<ArchiveState> {
+        None
+    }
+}
+
+/// An archive, as far as the founding and the recovery of a cluster depend on it.
+#[derive(Clone, Debug)]
+pub struct ArchiveState {
+    pub address: String,
+    /// What the machine waits for before it founds an empty cluster. `None` once the archive is known to be empty.
+    pub obstacle: watch::Receiver<Option<String>>,
 }
 
 /// A machine that is starting.

@@ -26,7 +26,7 @@ mod relay;
 mod keeper;
 
 pub use embedded::RunningMachine;
-pub use layer::{Assembly, Layer};
+pub use layer::{ArchiveState, Assembly, Layer};
 pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
 pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError, exec_again};

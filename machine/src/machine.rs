@@ -88,10 +88,13 @@ impl Machine {
             Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;
         let own_node = (!self.witness).then(|| node_address.clone());
         let home = Home { dir: data.clone(), layout: Layout::Machine };
+        // A witness starts no layer.
+        let archive = self.node.archive().filter(|_| !self.witness);
         let roles = Roles {
             server: Some(address.clone()),
             node: own_node.clone(),
             configured: cluster.clone(),
+            archive: archive.as_ref().map(|it| it.address.clone()),
         };
         let keeper = Keeper::start(&process, home, roles)?;
         let cluster = keeper.addresses();
@@ -114,6 +117,7 @@ impl Machine {
             relay: relay.clone(),
             keeper: Some(keeper.inbox()),
             has_retired_data: keeper.has_retired_data(),
+            obstacle: archive.map(|it| it.obstacle),
         };
         // `deploy/systemd/quorate-restart` reads the address from this text.
         process.set_status(&format!("at {address}"));

@@ -12,7 +12,7 @@ use quorate_transport::{KnownCluster, OwnNode};
 
 use crate::gateways;
 use crate::keeper::Keeper;
-use crate::layer::{Additions, Assembly, Layer};
+use crate::layer::{Additions, ArchiveState, Assembly, Layer};
 
 /// The options of a node or an observer.
 pub struct NodeOptions {
@@ -32,6 +32,12 @@ pub struct NodeOptions {
     pub log_segment_bytes: u64,
     /// The layers, in the order in which they start.
     pub layers: Vec<Box<dyn Layer>>,
+}
+
+impl NodeOptions {
+    pub(crate) fn archive(&self) -> Option<ArchiveState> {
+        self.layers.iter().find_map(|layer| layer.archive())
+    }
 }
 
 impl Default for NodeOptions {

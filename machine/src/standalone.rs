@@ -36,7 +36,8 @@ impl Server {
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
         let address = address.unwrap_or_else(|| port.bound.to_string());
         let home = Home { dir: data.clone(), layout: Layout::Server };
-        let roles = Roles { server: Some(address.clone()), node: None, configured: cluster };
+        let roles =
+            Roles { server: Some(address.clone()), configured: cluster, ..Roles::default() };
         let keeper = Keeper::start(&process, home, roles)?;
         let cluster = keeper.addresses();
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
@@ -55,6 +56,7 @@ impl Server {
             relay,
             keeper: Some(keeper.inbox()),
             has_retired_data: keeper.has_retired_data(),
+            obstacle: None,
         };
         server::run_alone(process, &config, port)
     }
@@ -92,7 +94,9 @@ impl Node {
         let (mut process, port) = Process::start(&role, mode, options, address_of)?;
         let address = address_of(port.bound)?;
         let home = Home { dir: data.clone(), layout: Layout::Node };
-        let roles = Roles { server: None, node: Some(address.clone()), configured: servers };
+        let archive = node.archive().map(|it| it.address);
+        let roles =
+            Roles { server: None, node: Some(address.clone()), configured: servers, archive };
         let keeper = Keeper::start(&process, home, roles)?;
         let servers = keeper.addresses();
         let relay =

@@ -156,10 +156,7 @@ pub fn replay(
             if let Command::RaiseVersion { to } = frame.entry.command {
                 check_version(to, supported_version)?;
             }
-            let mut result = store.apply(frame.entry);
-            while result.is_none() {
-                result = store.apply_more();
-            }
+            store.replay(frame.entry);
         }
     }
     Ok(is_intact)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_protocol::finding::{Finding, kinds};
-use quorate_protocol::rpc::kv::NodeStatus;
+use quorate_protocol::rpc::kv::{ArchiveStatus, NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
 
 use super::Health;
@@ -20,6 +20,7 @@ impl Health {
             self.outside_registry(),
             self.clock_skew(),
             self.security(),
+            self.different_archives(),
             self.mixed_versions(),
             self.unfinished_upgrade(),
         ];
@@ -103,6 +104,33 @@ impl Health {
         }
         let what = "access control is off: every client with a certificate has full access";
         (!state.access_is_on && self.outage().is_none()).then(|| kinds::ACCESS_OFF.found(what))
+    }
+
+    /// Returns the archive of the machine that uploads, or else that of any machine.
+    #[must_use]
+    pub fn archive(&self) -> Option<&ArchiveStatus> {
+        let all =
+            self.answers().filter_map(|(_, it)| Some((it.promised.epoch, it.archive.as_ref()?)));
+        all.max_by_key(|(epoch, it)| (it.lag.is_some(), *epoch)).map(|(_, it)| it)
+    }
+
+    fn different_archives(&self) -> Option<Finding> {
+        let wanted = self.archive()?;
+        let mut nodes = self.answers().filter(|(_, it)| it.role != Role::Observer);
+        let what = nodes.find_map(|(report, status)| {
+            let name = report.name();
+            let Some(own) = &status.archive else { return Some(format!("{name} has no archive")) };
+            if own.address != wanted.address {
+                return Some(format!(
+                    "{name} has the archive {}, and not {}",
+                    own.address, wanted.address
+                ));
+            }
+            let has_other_key =
+                own.key_id.zip(wanted.key_id).is_some_and(|(own, wanted)| own != wanted);
+            has_other_key.then(|| format!("{name} has another key for the archive"))
+        })?;
+        Some(kinds::ARCHIVE_DIFFERS.found(what))
     }
 
     fn mixed_versions(&self) -> Option<Finding> {

@@ -33,6 +33,14 @@ struct HealthJson<'a> {
     cursors: Option<CursorsJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mqtt: Option<MqttJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    archive: Option<ArchiveJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct ArchiveJson<'a> {
+    address: &'a str,
+    lag_ms: Option<u64>,
 }
 
 /// The default value means that there is no view.
@@ -169,6 +177,9 @@ impl Health {
                 log_bytes_max: it.log_bytes_max,
                 cut: it.cut,
             }),
+            archive: self
+                .archive()
+                .map(|it| ArchiveJson { address: &it.address, lag_ms: it.lag.map(|lag| lag.0) }),
         });
         if let Some(shards) = shards {
             shards.put(&mut all);

@@ -106,6 +106,14 @@ impl Store {
         Some(self.record_answer(request, answer))
     }
 
+    /// Applies the next entry with all its slices, for a store that answers no requests meanwhile.
+    pub fn replay(&mut self, entry: Entry) {
+        let mut result = self.apply(entry);
+        while result.is_none() {
+            result = self.apply_more();
+        }
+    }
+
     fn check_revoke(
         &mut self,
         lease: LeaseId,

@@ -128,6 +128,7 @@ pub use purge::LastPurge;
 pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
 pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};
+pub use successor::{is_rollback_record, rollback_record};
 
 use changes::{Changes, Origin};
 use execution::Execution;

@@ -7,6 +7,7 @@ use quorate_protocol::command::{Item, Range};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, Index, LeaseId, Revision};
 use quorate_protocol::lineage::SavedPosition;
+use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Timestamp};
@@ -15,6 +16,19 @@ use crate::changes::{Changes, Origin};
 use crate::record::{ChangeSeq, Record};
 use crate::sessions::Sessions;
 use crate::{Lease, Store};
+
+/// Returns the key and the value with which the archive records that all disks of a cluster were rolled back. A successor
+/// inherits the key, and ignores it.
+#[must_use]
+pub fn rollback_record(cluster: ClusterId) -> (Key, Value) {
+    ([Key::LAYER_PREFIX, b"archive/rolled-back"].concat().into(), cluster.to_string().into())
+}
+
+/// Returns whether this is the [`rollback_record`]. An observer may write the keys of layers, but is not believed here.
+#[must_use]
+pub fn is_rollback_record(item: &Item, cluster: ClusterId) -> bool {
+    item.value == rollback_record(cluster).1 && !item.headers.is_observer_mark()
+}
 
 impl Store {
     /// Describes this state as the committed and intact state of `cluster`.
@@ -32,6 +46,9 @@ impl Store {
             has_writes,
             last_write: Some(self.changes.newest_time()).filter(|time| has_writes && time.0 > 0),
             is_intact: true,
+            is_rolled_back: self
+                .items(&Range::Key(rollback_record(cluster).0))
+                .any(|item| is_rollback_record(&item, cluster)),
         }
     }
 

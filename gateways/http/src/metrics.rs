@@ -16,6 +16,7 @@ mod process;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
@@ -110,6 +111,10 @@ pub async fn scrape<'a>(
     let health = Health::of(cluster.clone());
     let mut scrape = render(own, metrics, (&cluster, &health), is_administrator);
     render_findings(&mut scrape, findings, &health);
+    if let Some(lag) = own.and_then(|own| own.archive.as_ref()?.lag) {
+        let help = "The last period whose writes the archive may lack. Only the coordinator's machine has this metric.";
+        scrape.gauge("quorate_archive_lag_seconds", help, Duration::from(lag).as_secs_f64());
+    }
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();
         cursors::render(&mut scrape, own, cursors);

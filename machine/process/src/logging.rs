@@ -176,7 +176,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
     // faulty machine.
     let filter = match level {
         "error" | "warn" | "info" | "debug" | "trace" | "off" => {
-            format!("{level},tarpc=off,h2=off,arc_malachitebft=off")
+            format!("{level},tarpc=off,h2=off,object_store=off,arc_malachitebft=off")
         }
         filter => filter.to_owned(),
     };

@@ -59,6 +59,8 @@ pub(crate) struct Roles {
     pub(crate) node: Option<String>,
     /// The addresses that the process was configured with.
     pub(crate) configured: Vec<String>,
+    /// The address of the archive.
+    pub(crate) archive: Option<String>,
 }
 
 /// A handle to a running keeper.
@@ -300,6 +302,7 @@ impl Shared {
                 .map(|(at, it)| (at, it.disk.id))
                 .collect(),
             retired: self.retired.lock().clone(),
+            archive: self.roles.archive.clone(),
             free_bytes: free_bytes(&self.home.dir),
             time: Timestamp(now_ms()),
         }
@@ -411,7 +414,7 @@ impl Shared {
 
     /// Returns the servers to look for afterwards, if a successor has replaced this cluster.
     async fn find_successor(&self, cluster: ClusterId) -> Option<Vec<String>> {
-        let Roles { server, node, configured } = &self.roles;
+        let Roles { server, node, configured, .. } = &self.roles;
         let own = Vec::from_iter(server.iter().chain(node));
         if own.is_empty() {
             // An observer follows a successor as a client does.

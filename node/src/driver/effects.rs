@@ -7,11 +7,13 @@ use quorate_coordinator::streams::FEED_BYTES_MAX;
 use quorate_coordinator::takeover::PULL_BYTES_MAX;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::AppointeeResponse;
+use quorate_protocol::rpc::bulk::Applied;
 use quorate_protocol::rpc::replica::{
     Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
 };
 use quorate_protocol::rpc::source::SourceResponse;
 
+use super::applied::only_applied;
 use super::message::CoordinatorEvent;
 use super::{
     CallId, CallPurpose, CheckpointStep, Driver, LogJob, Output, Probe, QueuedEvent, ReadPurpose,
@@ -146,6 +148,10 @@ impl Driver {
             }
             (ReadPurpose::Follow { call, after, answer }, batch) => {
                 self.read_for_observer(call, after, *answer, batch);
+            }
+            (ReadPurpose::Applied { call, after, answer }, batch) => {
+                let entries = batch.map(|batch| only_applied(batch, after, &answer.position));
+                self.answer_applied(call, Ok(Applied { entries, ..*answer }));
             }
             (ReadPurpose::Apply { after, through }, batch) => {
                 self.read_to_apply(after, through, batch);

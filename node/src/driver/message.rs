@@ -6,7 +6,7 @@ use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
-use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::bulk::{Applied, BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{Registered, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
@@ -182,6 +182,8 @@ pub enum ReadPurpose {
     Feed { to: NodeId, sequence: Sequence, epoch: Epoch, append: Box<Append> },
     /// To respond to an observer. Entries after the position in `answer` may be uncommitted.
     Follow { call: CallId, after: Index, answer: Box<Followed> },
+    /// To respond to the archive. Entries after the position in `answer` may be uncommitted.
+    Applied { call: CallId, after: Index, answer: Box<Applied> },
     /// To apply the entries after `after`, up to `through`.
     Apply { after: EntryId, through: Index },
 }

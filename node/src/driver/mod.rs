@@ -14,7 +14,7 @@
 //! * `effects`: performs the effects that the cores request.
 //! * `apply_loop`: applies entries to a node's or an observer's state. `apply` feeds it from the log.
 //! * `reads`: passes reads and watches to the `reader` module.
-//! * `observers`: calls from observers.
+//! * `applied`, `observers`: calls from the archive, and from observers.
 //! * `gate`, `hooks`: the only points at which the modules above interact with shards.
 //! * `shard`: calls from the shard recovery task, and write pauses for readers of several shards.
 //! * `transfers`: both ends of snapshot transfers.
@@ -27,6 +27,7 @@ mod effects;
 pub(crate) mod apply_loop;
 mod apply;
 mod reads;
+mod applied;
 mod observers;
 mod gate;
 mod hooks;

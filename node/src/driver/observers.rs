@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_coordinator::event::Query;
-use quorate_protocol::entry::first_frames;
 use quorate_protocol::ids::{Index, NodeId};
 use quorate_protocol::rpc::kv::{OBSERVERS_MAX, ObserverReport, Refused};
 use quorate_protocol::rpc::source::{Follow, Followed, News, Offer, SourceRequest, SourceResponse};
 use quorate_protocol::time::{Millis, Moment};
 
+use super::applied::{BATCH_BYTES_MAX, only_applied};
 use super::{CallId, Driver, Output, ReadPurpose, Response};
 
 /// A call that waits for entries gets an empty response after this long, so that the observer learns the age of its
@@ -19,9 +19,6 @@ const WAIT_MAX: Millis = Millis(200);
 
 /// The shortest time between two batches for an observer that keeps up. This bounds the load that one observer causes.
 const BATCH_INTERVAL_MIN: Millis = Millis(5);
-
-/// The maximum number of bytes that are read for one response, unless a single entry is larger.
-const BATCH_BYTES_MAX: u32 = 4 << 20;
 
 /// The time for which a silent observer stays in the status.
 const REPORT_LASTS: Millis = Millis(600_000);
@@ -208,9 +205,8 @@ impl Driver {
         mut answer: Followed,
         batch: Option<Bytes>,
     ) {
-        if let Some(mut batch) = batch {
-            batch.truncate(first_frames(&batch, answer.source.applied.index.0 - after.0).len());
-            answer.offer = Offer::Entries(batch);
+        if let Some(batch) = batch {
+            answer.offer = Offer::Entries(only_applied(batch, after, &answer.source));
         }
         self.answer_follow(call, Ok(answer));
     }

@@ -7,6 +7,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::command::{Lifetime, Put, WatchScope};
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
+use quorate_protocol::rpc::bulk::{BulkRequest, OpenTransfer};
 use quorate_protocol::rpc::kv::{Read, Watch};
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, Confirmed, ReplicaRequest};
@@ -231,4 +232,39 @@ fn a_node_names_the_coordinator_with_the_epoch_of_its_view() {
     };
     driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut Times::default());
     assert_eq!(driver.coordinator_info().epoch, Epoch(1));
+}
+
+#[test]
+fn a_snapshot_for_the_archive_ends_before_its_history_exhausts_the_memory() {
+    let mut driver = driver();
+    let view = View {
+        epoch: Epoch(1),
+        coordinator: NodeId(2),
+        members: [1, 2].map(NodeId).into_iter().collect(),
+    };
+    let registered = Registered {
+        cluster: ClusterId(7),
+        node: NodeId(1),
+        settings: Settings { state_bytes_max: 100_000, ..Settings::default() },
+        nodes: quorate_golden_scripts::directory(&view.members),
+        newest: view.promise(),
+        active: Some(view),
+        lost_data: false,
+    };
+    driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut Times::default());
+    driver.take_bulk(CallId(1), &BulkRequest::Open { open: OpenTransfer { node: NodeId(1) } });
+    for index in (1..2_000).step_by(2) {
+        let store = driver.store.as_mut().unwrap();
+        store.replay(Entry::of(
+            EntryId::new(1, index),
+            Command::Txn(Txn::put("k", vec![index as u8; 1_000])),
+        ));
+        store.replay(Entry::of(
+            EntryId::new(1, index + 1),
+            Command::Compact { revision: store.revision() },
+        ));
+        assert!(store.bytes() < 200_000, "{index}");
+        driver.expire_copies();
+        assert!(index > 20 || driver.transfers.pinned().is_some());
+    }
 }

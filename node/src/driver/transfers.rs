@@ -68,15 +68,17 @@ pub(super) struct Transfers {
     /// The last entry and the end time of each recently finished transfer. The receivers need the log from that entry
     /// on.
     ended: BTreeMap<NodeId, (EntryId, Moment)>,
+    /// The entry after which the archive needs the log, and when it said so.
+    pub(super) archived: Option<(EntryId, Moment)>,
     copying: Option<IncomingTransfer>,
     count: u64,
 }
 
 impl Transfers {
-    /// Returns the entry after which the log must be retained for the receivers of snapshots.
+    /// Returns the entry after which the log must be retained for the receivers of snapshots, and for the archive.
     pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);
-        open.chain(self.ended.values().map(|(applied, _)| *applied)).min()
+        open.chain(self.ended.values().chain(&self.archived).map(|(applied, _)| *applied)).min()
     }
 
     pub(super) fn is_copying(&self) -> bool {
@@ -94,6 +96,7 @@ impl Driver {
                 self.end_session(session);
                 BulkResponse::Close(())
             }
+            BulkRequest::Applied { read } => return self.read_applied(call, read),
         };
         self.answer(call, Response::Bulk(response));
     }
@@ -102,8 +105,10 @@ impl Driver {
         if let Some(OutgoingTransfer { node, applied, snapshot, .. }) =
             self.transfers.sessions.remove(&session)
         {
-            // Keep one record per node, however many transfers it requests.
-            self.transfers.ended.insert(node, (applied, self.now));
+            // Keep one record per node, however many transfers it requests. The archive says itself what it needs.
+            if Some(node) != self.node.node() {
+                self.transfers.ended.insert(node, (applied, self.now));
+            }
             self.close(snapshot);
         }
         while self.transfers.ended.len() > ENDED_MAX {
@@ -122,8 +127,8 @@ impl Driver {
         if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() {
             return Err(TransferError::Busy);
         }
-        let position = self.store.as_ref().ok_or(TransferError::Damaged)?.position();
-        Ok((self.open_transfer(OpenTransfer { node: observer })?.session, position))
+        let opened = self.open_transfer(OpenTransfer { node: observer })?;
+        Ok((opened.session, opened.snapshot))
     }
 
     pub(super) fn page_for(
@@ -170,7 +175,7 @@ impl Driver {
             return Err(TransferError::Busy);
         }
         let store = self.store.as_mut().ok_or(TransferError::Damaged)?;
-        let applied = store.applied();
+        let position = store.position();
         let snapshot = store.snapshot().ok_or(TransferError::Busy)?;
         self.transfers.next_session += 1;
         let session = self.transfers.next_session;
@@ -179,13 +184,13 @@ impl Driver {
             OutgoingTransfer {
                 node: open.node,
                 snapshot,
-                applied,
+                applied: position.applied,
                 used_at: self.now,
                 arrives_by: self.now,
                 last: None,
             },
         );
-        Ok(TransferOpened { session, snapshot: applied })
+        Ok(TransferOpened { session, snapshot: position })
     }
 
     /// Returns the next page of a snapshot. The previous page may be requested again.
@@ -214,7 +219,8 @@ impl Driver {
         let made = Page { parts: parts.into(), is_last };
         session.arrives_by = self.now + Millis(made.parts.len() as u64 / LINK_BYTES_PER_MS_MIN);
         session.last = Some((page, made.clone()));
-        if !session.node.is_observer() {
+        // A page for the archive of this machine shows no progress of a member.
+        if !session.node.is_observer() && Some(session.node) != self.node.node() {
             let event = CoordinatorEvent::CopiesFromUs { node: session.node };
             self.work.push_back(QueuedEvent::Coordinator(event));
         }
@@ -224,13 +230,18 @@ impl Driver {
     /// Closes transfers whose receiver is gone, and forgets those that ended long ago.
     pub(super) fn expire_copies(&mut self) {
         let now = self.now;
-        let is_idle =
-            |_: &u64, copy: &mut OutgoingTransfer| now >= copy.used_at + OUTGOING_IDLE_MAX;
+        // An open snapshot keeps history from being freed. A slow archive must not exhaust the memory that way.
+        let bytes = self.store.as_ref().map_or(0, Store::bytes) as u64;
+        let archive = self.node.node().filter(|_| bytes / 5 > self.state_room() / 4);
+        let is_idle = |_: &u64, copy: &mut OutgoingTransfer| {
+            now >= copy.used_at + OUTGOING_IDLE_MAX || Some(copy.node) == archive
+        };
         let idle: Vec<_> = self.transfers.sessions.extract_if(.., is_idle).collect();
         for (_, copy) in idle {
             self.close(copy.snapshot);
         }
         self.transfers.ended.retain(|_, (_, at)| now < *at + OUTGOING_IDLE_MAX);
+        self.transfers.archived.take_if(|(_, at)| now >= *at + OUTGOING_IDLE_MAX);
     }
 }
 
@@ -276,7 +287,7 @@ impl Driver {
         match answer {
             BulkResponse::Open(Ok(opened)) if copying.session == 0 => {
                 copying.session = opened.session;
-                copying.snapshot = opened.snapshot;
+                copying.snapshot = opened.snapshot.applied;
                 self.save(CheckpointStep::Begin);
             }
             BulkResponse::Page(Ok(Page { parts, is_last })) if copying.session != 0 => {

@@ -47,7 +47,7 @@ impl RegistryMember {
     /// Founds a registry, if this is the first of the configured servers and all others are ready.
     pub(super) fn found_registry(&mut self) {
         let start = &self.start;
-        let has_data = start.node_cluster.is_some() || start.has_retired_data;
+        let has_data = start.node_cluster.is_some() || self.may_have_data();
         if has_data || start.servers.iter().min() != Some(&start.address) {
             return;
         }
@@ -62,7 +62,7 @@ impl RegistryMember {
             let place = PeerAddress { disk_id: DiskId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
             let Some((at, seen)) = seen else { return };
-            let has_data = seen.cluster.is_some() || seen.has_retired_data;
+            let has_data = seen.cluster.is_some() || seen.may_have_data;
             if has_data || self.now >= *at + self.suspect_after() {
                 return;
             }
@@ -74,6 +74,11 @@ impl RegistryMember {
             state.found(registry_members, &with_nodes);
             self.start_campaign(Box::new(Accepted { step: Step::default(), state }));
         }
+    }
+
+    /// Returns whether an empty cluster might hide data that a recovery could keep.
+    pub(super) fn may_have_data(&self) -> bool {
+        self.start.has_retired_data || self.obstacle.is_some()
     }
 
     /// Handles a `state` that was meant for the server that had this address before. Such a message proves that a
@@ -127,9 +132,7 @@ impl RegistryMember {
     pub(super) fn check_servers(&mut self, theirs: &[String]) {
         let mine = &self.start.servers;
         let knows_one = |peer: &Peer| {
-            peer.seen
-                .as_ref()
-                .is_some_and(|(_, seen)| seen.cluster.is_some() || seen.has_retired_data)
+            peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some() || seen.may_have_data)
         };
         let is_new = self.is_at_first_start() && !self.peers.values().any(knows_one);
         if is_new && !mine.is_empty() && !theirs.is_empty() && mine != theirs {

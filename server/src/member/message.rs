@@ -51,6 +51,6 @@ pub struct PeerStatus {
     pub step: Step,
     /// Whether a node runs on the responder's machine.
     pub has_node: bool,
-    /// Whether the responder's machine has retired data, and so helps to found no empty cluster.
-    pub has_retired_data: bool,
+    /// Whether the responder helps to found no empty cluster, because of its retired data or its archive.
+    pub may_have_data: bool,
 }

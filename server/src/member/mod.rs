@@ -83,6 +83,8 @@ pub enum Event {
     PeerResponse(AskId, Result<PeerResponse, Silence>),
     /// A server of this other cluster has dialed our address, and was refused.
     CalledBy(ClusterId),
+    /// The machine's archive has been checked. Unless it is empty, the text says what the machine waits for.
+    Obstacle(Option<String>),
     /// The record with this ticket, and every one before it, is on disk.
     Saved(Ticket),
     /// A node responded to a call from the core.
@@ -177,6 +179,8 @@ pub struct RegistryMember {
     /// The servers of an existing registry that has contacted this server. Set only if this server is empty and its own
     /// list contains no other server.
     found_servers: Vec<String>,
+    /// What the machine waits for, if its archive may have the data of a cluster.
+    obstacle: Option<String>,
     /// The current addresses of registry members that have moved since the state was written.
     moved: RegistryMembers,
     /// The highest ballot seen so far.
@@ -217,6 +221,7 @@ impl RegistryMember {
             now,
             role: Role::Follower,
             found_servers: Vec::new(),
+            obstacle: None,
             last_leader: None,
             leaderless_since: None,
             stepped_aside: None,
@@ -262,6 +267,7 @@ impl RegistryMember {
             }
             Event::PeerResponse(ask, answer) => self.peer_answered(ask, answer),
             Event::CalledBy(cluster) => self.check_second_cluster(cluster),
+            Event::Obstacle(what) => self.obstacle = what,
             Event::Saved(ticket) => {
                 if let (Some(ballot), Role::Follower) = (self.leader(), &self.role) {
                     self.last_leader = Some((ballot, self.now));
@@ -420,7 +426,7 @@ impl RegistryMember {
                         .is_some_and(|state| state.registry_members.contains_key(&from)),
                     step: self.start.record.step(),
                     has_node: self.start.has_node,
-                    has_retired_data: self.start.has_retired_data,
+                    may_have_data: self.may_have_data(),
                 })
             }
             PeerRequest::Promise(ballot) => {

@@ -89,6 +89,7 @@ impl RegistryMember {
                 "the servers of this cluster; if their disks are lost, run `quorate recover`"
                     .to_owned()
             }
+            None if let Some(what) = &self.obstacle => what.clone(),
             None if silent.is_empty() => {
                 "the servers to create a registry; if other machines already have data of a \
                  cluster, run `quorate recover`"

@@ -70,7 +70,13 @@ impl Source {
             _ if !theirs.has_writes => None,
             Kinship::Contained => None,
             Kinship::LostAfter(revision) => Some(revision),
-            Kinship::Unrelated => Some(Revision(0)),
+            Kinship::Unrelated => {
+                let mut earlier = other.settings.iter().flat_map(|it| &it.lineage.predecessors);
+                let shared = earlier.find(|it| it.cluster == own.end.cluster);
+                Some(shared.map_or(Revision(0), |it| it.revision.min(own.committed)))
+            }
+            // Nothing says where the two histories have parted.
+            Kinship::Same if own.is_rolled_back != theirs.is_rolled_back => Some(Revision(0)),
             Kinship::Same if theirs.end.revision > own.end.revision => Some(own.committed),
             Kinship::Same => {
                 // A later epoch with fewer revisions has replaced uncommitted entries, or follows a rollback of disks.
@@ -189,6 +195,7 @@ impl Findings {
         // A minority of the servers may not know of nodes that were added later.
         let servers = self.registries().filter(|it| registry.members.contains(&it.own)).count();
         servers > registry.members.len() / 2
+            && !kept.state.is_rolled_back
             && registry.nodes.values().filter(|it| !it.is_expected()).all(|it| self.has_node(it))
             && self.sources.iter().all(|other| kept.lacks(other).is_none())
     }
@@ -244,7 +251,13 @@ impl Findings {
         if let Some(kept) = kept {
             let StateSummary { end, committed, .. } = kept.state;
             let revision = if self.loses_nothing(kept) { end.revision } else { committed };
-            lineage.add(Predecessor { cluster: end.cluster, revision, last: end.entry });
+            // After a rollback, a saved position may belong to either history.
+            let has_parted =
+                |it: &Source| it.state.end.cluster == end.cluster && it.state.is_rolled_back;
+            lineage.add(match self.sources.iter().any(has_parted) {
+                true => Predecessor { cluster: end.cluster, ..Predecessor::default() },
+                false => Predecessor { cluster: end.cluster, revision, last: end.entry },
+            });
             inherited.predecessors.iter().for_each(|it| lineage.add(*it));
         }
         let live = self

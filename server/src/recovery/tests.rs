@@ -31,7 +31,11 @@ fn successor_of(old: &Source, cluster: u128) -> Source {
 fn a_source_is_proposed_only_if_it_has_the_writes_of_all_others() {
     let stale = source(1, 10, (2, 12), 10);
     let intact = source(1, 50, (2, 52), 50);
+    let mut rolled_back = source(1, 60, (2, 62), 60);
+    rolled_back.state.is_rolled_back = true;
+    assert_eq!(stale.lacks(&successor_of(&intact, 2)), Some(Revision(10)));
     let table = [
+        (vec![intact.clone(), rolled_back], Choice::Ambiguous, "rolled back disks have overtaken"),
         (vec![stale.clone(), intact.clone()], Choice::Best(1), "the highest revision"),
         (vec![source(7, 1, (1, 1), 0), stale.clone()], Choice::Best(1), "an empty cluster"),
         (vec![source(7, 1, (1, 1), 0)], Choice::Nothing, "no write"),

@@ -12,12 +12,14 @@
 //! * [`state_file`]: the state on disk, checksummed and replaced as a whole. `disk_thread` writes it.
 //! * `node_calls`, `member_links`: calls to nodes, and to the other registry members.
 //! * `forward`: the calls that a server forwards if it is not a registry member.
+//! * `serve`: incoming connections.
 
 pub mod state_file;
 mod disk_thread;
 mod node_calls;
 mod member_links;
 mod forward;
+mod serve;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -41,11 +43,10 @@ use quorate_transport::listen::keeper::KeeperInbox;
 use quorate_transport::progress::ThreadProgress;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{
-    Accepted, ConnectError, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls,
-    boxed, serve_channel,
+    ConnectError, Credentials, KnownCluster, Listener, Responder, Service, Tls, boxed,
 };
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
@@ -54,6 +55,7 @@ use self::disk_thread::Disk;
 use self::forward::Forwarder;
 use self::member_links::{MemberLinks, RegistryMemberRequest, RegistryMemberResponse};
 use self::node_calls::{NodeAddress, NodeCalls};
+use self::serve::{Dialer, serve};
 use self::state_file::{StateFile, StateFileError};
 use crate::core::Core;
 use crate::core::effect::{Effect as CoreEffect, StopReason};
@@ -101,6 +103,8 @@ pub struct Config {
     pub keeper: Option<KeeperInbox>,
     /// Whether the process has retired data. If so, no empty cluster is founded.
     pub has_retired_data: bool,
+    /// What the machine waits for, while its archive may have the data of a cluster. No empty cluster is founded meanwhile.
+    pub obstacle: Option<watch::Receiver<Option<String>>>,
 }
 
 /// The reason why a server did not start, or stopped.
@@ -134,6 +138,7 @@ pub struct Server {
     progress: ThreadProgress,
     relay: Option<Relay>,
     keeper: Option<KeeperInbox>,
+    obstacle: Option<watch::Receiver<Option<String>>>,
 }
 
 impl Server {
@@ -183,6 +188,7 @@ impl Server {
             progress: config.progress.clone(),
             relay: config.relay.clone(),
             keeper: config.keeper.clone(),
+            obstacle: config.obstacle.clone(),
         })
     }
 
@@ -202,12 +208,12 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, node, zone, progress, relay, keeper } = self;
+        let Self { state_file, start, known, node, zone, progress, relay, keeper, obstacle } = self;
         let listener =
             Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
         let save = move |record: &Record| state_file.save(record);
         run(
-            start,
+            (start, obstacle),
             (known, node),
             zone,
             progress,
@@ -221,7 +227,7 @@ impl Server {
 
 /// The event loop. `save` makes a record durable.
 async fn run(
-    start: Start,
+    (start, obstacle): (Start, Option<watch::Receiver<Option<String>>>),
     (known, node): (KnownCluster, Option<KnownCluster>),
     zone: Option<String>,
     progress: ThreadProgress,
@@ -261,6 +267,8 @@ async fn run(
         stopped: None,
         election: None,
     };
+    let mut obstacle = obstacle.unwrap_or_else(|| watch::channel(None).1);
+    shell.note_obstacle(obstacle.borrow_and_update().clone());
     let mut connections = JoinSet::new();
     let mut ticked_at = shell.started;
     let mut alert_until = shell.started;
@@ -274,6 +282,7 @@ async fn run(
             }
             Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
             Some(event) = answered.recv() => shell.step(event),
+            Ok(()) = obstacle.changed() => shell.note_obstacle(obstacle.borrow().clone()),
             Some((address, why)) = found_incompatible.recv() => shell.note_incompatible(address, why)?,
             outcome = written.recv() => {
                 let ticket = outcome.ok_or(Error::DiskThread)??;
@@ -307,36 +316,6 @@ async fn run(
             return Err(Error::Stopped(reason));
         }
     }
-}
-
-/// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
-/// this queue needs no bound.
-type Inbox<Req, Resp> = mpsc::UnboundedSender<(Dialer, Req, Responder<Resp>)>;
-
-/// The other end of a connection.
-#[derive(Clone)]
-struct Dialer {
-    who: Principal,
-    is_relayed: bool,
-}
-
-/// Serves a connection, and returns the service that it was for.
-async fn serve<Req: Message, Resp: Message>(
-    accepted: Accepted,
-    inbox: Inbox<Req, Resp>,
-) -> Service {
-    let address = accepted.origin();
-    let service = accepted.service();
-    let caller = Dialer { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
-    let connection = accepted.into_connection::<Req, Resp>();
-    let served = serve_channel(connection, |request, responder| {
-        // Sending fails only when the server stops. The caller then learns that no response will come.
-        let _ = inbox.send((caller.clone(), request, responder));
-    });
-    if let Err(why) = served.await {
-        debug!(%address, %why, "connection failed");
-    }
-    service
 }
 
 /// A call that has no answer yet.
@@ -401,6 +380,13 @@ enum Logged {
 }
 
 impl Shell {
+    fn note_obstacle(&mut self, obstacle: Option<String>) {
+        if let Some(what) = obstacle.as_ref().filter(|_| self.member.record().accepted.is_none()) {
+            warn!("this machine is empty, and waits for {what}");
+        }
+        self.step(Event::Obstacle(obstacle));
+    }
+
     /// Warns of a server with an incompatible release. Fails if this server has no registry, and such servers are a
     /// majority of its list.
     fn note_incompatible(&mut self, address: String, why: ConnectError) -> Result<(), Error> {

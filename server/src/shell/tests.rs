@@ -28,6 +28,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         relay: None,
         keeper: None,
         has_retired_data: false,
+        obstacle: None,
     };
     (Server::open(&config).unwrap(), port, address)
 }
@@ -39,7 +40,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
     let listener = Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
     // The server writes its record as soon as it becomes the leader.
     let running = run(
-        start,
+        (start, None),
         (known, None),
         None,
         progress,

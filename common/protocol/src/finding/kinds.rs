@@ -121,6 +121,9 @@ crate::kinds! {
     UPGRADE_UNFINISHED = "upgrade_unfinished", Warning, Cluster,
         "A node supports a newer state machine version than the cluster uses.",
         "after every machine runs the new release, run `quorate upgrade finish`";
+    ARCHIVE_DIFFERS = "archive_differs", Warning, Cluster,
+        "The machines do not all have the same archive and key. After a failover, the archive may no longer be updated.",
+        "give every machine with data the same --archive and --archive-key, and restart those that differ";
     // Cursors and observers.
     CURSOR_FAR_BEHIND = "cursor_far_behind", Warning, Cluster,
         "A cursor retains more than half of the history limit. At the limit, it loses changes.",

@@ -1,13 +1,13 @@
 //! Snapshot transfer: a node fetches a snapshot of another node's state, page by page.
 //!
 //! The receiver requests each page, so it never gets more data than it can process. The snapshot parts use the format
-//! of the crate `store`, as checkpoints do.
+//! of the crate `store`, as checkpoints do. The archive reads its own machine's node in the same way.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::EntryId;
-use crate::ids::NodeId;
+use crate::ids::{Fingerprint, Index, NodeId, Revision};
 use crate::rpc::ReplicaRefused;
 
 /// The calls that a node answers while it is the source of a snapshot transfer.
@@ -21,6 +21,48 @@ pub trait Bulk {
     async fn page(session: u64, page: u64) -> Result<Page, TransferError>;
     /// Ends the session.
     async fn close(session: u64);
+    /// Sent by the archive. Returns the node's position, and entries that the node has applied.
+    async fn applied(read: ReadApplied) -> Result<Applied, TransferError>;
+}
+
+/// The last applied entry of a state, with its revision and fingerprint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub applied: EntryId,
+    pub revision: Revision,
+    pub fingerprint: Fingerprint,
+    /// The state machine version of the state.
+    pub state_machine_version: u32,
+}
+
+impl Position {
+    /// Returns whether this state can safely replace `other`. A later entry is not enough, because epochs also increase
+    /// after all disks of a cluster were rolled back.
+    #[must_use]
+    pub fn is_ahead_of(&self, other: &Self) -> bool {
+        self.applied > other.applied && self.revision >= other.revision
+    }
+}
+
+/// A request for applied entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadApplied {
+    /// `None` asks only for the position.
+    pub after: Option<Index>,
+    /// The approximate maximum number of bytes to return. At least one entry is returned regardless.
+    pub bytes_max: u32,
+    /// The node keeps its log after this entry for a while, as it does for a snapshot transfer.
+    pub keep_after: Option<Index>,
+}
+
+/// The answer to [`ReadApplied`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    pub position: Position,
+    /// The entry at `after` and the fingerprint there, if the node knows both.
+    pub before: Option<(EntryId, Fingerprint)>,
+    /// The frames of the entries. `None` if the next entry is not applied yet, or is no longer in the log.
+    pub entries: Option<Bytes>,
 }
 
 /// A request to start a snapshot transfer.
@@ -35,8 +77,7 @@ pub struct OpenTransfer {
 pub struct TransferOpened {
     /// Identifies the session in later calls.
     pub session: u64,
-    /// The last entry in the snapshot.
-    pub snapshot: EntryId,
+    pub snapshot: Position,
 }
 
 /// A page of a snapshot.
@@ -59,4 +100,30 @@ pub enum TransferError {
     Busy,
     #[error("the source node's state is damaged")]
     Damaged,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at((epoch, index): (u64, u64), revision: u64) -> Position {
+        Position {
+            applied: EntryId::new(epoch, index),
+            revision: Revision(revision),
+            ..Position::default()
+        }
+    }
+
+    #[test]
+    fn only_a_later_state_is_ahead() {
+        let table = [
+            (at((5, 101), 90), true, "one more entry"),
+            (at((5, 100), 90), false, "the same"),
+            (at((5, 99), 89), false, "a node that lags"),
+            (at((6, 60), 50), false, "a cluster whose disks were rolled back"),
+        ];
+        for (theirs, is_ahead, why) in table {
+            assert_eq!(theirs.is_ahead_of(&at((5, 100), 90)), is_ahead, "{why}");
+        }
+    }
 }

@@ -10,7 +10,8 @@ pub use self::lists::{
     WhoAmI,
 };
 pub use self::status::{
-    DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers, StateMemory,
+    ArchiveStatus, DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers,
+    StateMemory,
 };
 use crate::access::{Denial, Principal};
 use crate::command::{

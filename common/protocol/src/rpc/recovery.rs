@@ -97,6 +97,8 @@ pub struct MachineSurvey {
     pub reaches: Vec<(String, DiskId)>,
     #[serde(deserialize_with = "list::at_most::<_, _, FILES_MAX>")]
     pub retired: Vec<Retired>,
+    /// The address of the process's archive.
+    pub archive: Option<String>,
     pub free_bytes: Option<u64>,
     pub time: Timestamp,
 }
@@ -149,6 +151,8 @@ pub struct StateSummary {
     pub last_write: Option<Timestamp>,
     /// Whether the node has all data that it has ever stored, as far as it knows.
     pub is_intact: bool,
+    /// Whether the cluster has continued from rolled back disks. It has then used some revisions twice.
+    pub is_rolled_back: bool,
 }
 
 impl StateSummary {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Author;
-use crate::entry_id::EntryId;
-use crate::ids::{ClusterId, Fingerprint, NodeId, Revision};
+use crate::ids::{ClusterId, NodeId};
+pub use crate::rpc::bulk::Position;
 use crate::rpc::bulk::{Page, TransferError};
 use crate::rpc::kv::{KvRequest, KvResponse, ObserverReport, Refused};
 use crate::rpc::replica::Confirmed;
@@ -37,25 +37,6 @@ pub trait Source {
     /// Forwards a request to the coordinator, for requests that only the coordinator can answer. Each call carries one
     /// attempt.
     async fn forward(author: Author, request: Box<KvRequest>) -> Box<KvResponse>;
-}
-
-/// The last applied entry of a state, with its revision and fingerprint.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
-    pub applied: EntryId,
-    pub revision: Revision,
-    pub fingerprint: Fingerprint,
-    /// The state machine version of the state.
-    pub state_machine_version: u32,
-}
-
-impl Position {
-    /// Returns whether this state can safely replace `other`. A later entry is not enough, because epochs also increase
-    /// after all disks of a cluster were rolled back.
-    #[must_use]
-    pub fn is_ahead_of(&self, other: &Self) -> bool {
-        self.applied > other.applied && self.revision >= other.revision
-    }
 }
 
 /// The information that a node has about its cluster, apart from the state.
@@ -103,30 +84,4 @@ pub enum Offer {
     Nothing,
     /// The source has a different entry, or a different fingerprint, at the observer's index.
     Differs,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at((epoch, index): (u64, u64), revision: u64) -> Position {
-        Position {
-            applied: EntryId::new(epoch, index),
-            revision: Revision(revision),
-            ..Position::default()
-        }
-    }
-
-    #[test]
-    fn only_a_later_state_is_ahead() {
-        let table = [
-            (at((5, 101), 90), true, "one more entry"),
-            (at((5, 100), 90), false, "the same"),
-            (at((5, 99), 89), false, "a node that lags"),
-            (at((6, 60), 50), false, "a cluster whose disks were rolled back"),
-        ];
-        for (theirs, is_ahead, why) in table {
-            assert_eq!(theirs.is_ahead_of(&at((5, 100), 90)), is_ahead, "{why}");
-        }
-    }
 }

@@ -283,6 +283,7 @@ impl Traced for BulkRequest {
             Self::Open { .. } => "bulk.open",
             Self::Page { .. } => "bulk.page",
             Self::Close { .. } => "bulk.close",
+            Self::Applied { .. } => "bulk.applied",
         }
     }
 
@@ -290,6 +291,7 @@ impl Traced for BulkRequest {
         match self {
             Self::Open { open } => out.field("node", open.node),
             Self::Page { session, .. } | Self::Close { session } => out.field("session", session),
+            Self::Applied { read } => out.field("after", read.after.unwrap_or_default()),
         }
     }
 }
@@ -298,10 +300,13 @@ impl Traced for BulkResponse {
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         match self {
             Self::Open(Ok(opened)) => {
-                out.field("session", opened.session).field("snapshot", opened.snapshot)
+                out.field("session", opened.session).field("snapshot", opened.snapshot.applied)
             }
             Self::Page(Ok(page)) => out.field("bytes", page.parts.len()),
-            Self::Open(Err(why)) | Self::Page(Err(why)) => out.field("refused", why),
+            Self::Applied(Ok(applied)) => out.field("applied", applied.position.applied),
+            Self::Open(Err(why)) | Self::Page(Err(why)) | Self::Applied(Err(why)) => {
+                out.field("refused", why)
+            }
             Self::Close(()) => out,
         }
     }

@@ -389,7 +389,7 @@ pub(crate) fn answers(seeds: &Seeds) {
             })),
         ],
     );
-    let opened = TransferOpened { session: 4, snapshot: entry_id(7) };
+    let opened = TransferOpened { session: 4, snapshot: Store::new().position() };
     let page = Page { parts: snapshot(&mut Store::new()).into(), is_last: true };
     answer(
         seeds,

@@ -113,6 +113,18 @@ pub struct NodeStatus {
     /// The problems that the node's process knows of.
     #[serde(deserialize_with = "list::at_most::<_, _, FINDINGS_MAX>")]
     pub findings: Vec<Finding>,
+    /// `None` if the machine has no archive.
+    pub archive: Option<ArchiveStatus>,
+}
+
+/// The archive of one machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveStatus {
+    pub address: String,
+    /// Tells the machine's key from other keys. Zero without encryption, and `None` if the key cannot be read.
+    pub key_id: Option<u32>,
+    /// The archive may lack the writes of this last period. `None` unless the machine is the one that uploads.
+    pub lag: Option<Millis>,
 }
 
 /// Addresses of servers.

@@ -62,6 +62,7 @@ function summarize(cluster) {
     ['Coordinator', serves ? 'n' + cluster.coordinator : 'none'],
     ['Keys', number(newest?.keys)], ['Revision', number(newest?.revision)],
   ]
+  if (cluster.archive) facts.push(['Archive lag', cluster.archive.lag_ms == null ? 'unknown' : duration(cluster.archive.lag_ms * 1000)])
   return [
     h('h1.' + (!serves ? 'bad' : may_lose ? 'good' : 'warn'), serves ? 'Available' : cluster.serves_is_unknown ? 'Unknown' : 'Unavailable'),
     h('p', serves ? margin : 'Reads and writes fail here.'),
