@@ -40,6 +40,7 @@ const CORES: &[&str] = &[
     "coordinator/src",
     "node/src/core",
     "common/store/src",
+    "layers/archive/src/core",
     "layers/mqtt/src/core",
     "client/src/connection/core",
     "client/src/shards/core",

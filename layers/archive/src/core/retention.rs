@@ -1,0 +1,48 @@
+//! Deletes the objects that are no longer needed to restore any time in the period of retention.
+//!
+//! Retention runs when an uploader starts and after each snapshot. It first reads the newest snapshot back. It uses only the bucket's timestamps, so a
+//! machine with a wrong clock cannot delete too much.
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use quorate_protocol::ids::Index;
+use quorate_protocol::time::Millis;
+
+use super::archive::{Archive, unless_damaged};
+use super::bucket::Bucket;
+use super::error::{Error, Flaw};
+use super::name::{Name, Object};
+
+/// The number of deletions in flight.
+const DELETIONS_MAX: usize = 8;
+
+/// Reads a new snapshot back, and then deletes what is older than `keep`. A snapshot that seems damaged is not deleted
+/// early, because the bucket may only have answered one request wrongly.
+pub(super) async fn run<B: Bucket>(
+    archive: &Archive<B>,
+    new: Name,
+    keep: Millis,
+) -> Result<(), Error> {
+    let snapshots = archive.snapshots(new.cluster).await?;
+    let verified =
+        snapshots.iter().find(|it| it.name == new).ok_or_else(|| new.damaged(Flaw::Missing))?;
+    archive.read_through(verified).await?;
+    // The period begins within the segments that follow the newest old snapshot, so that one must be intact too.
+    let is_old = |it: &&Object| it.name <= new && verified.modified.since(it.modified) >= keep;
+    let mut oldest = None;
+    for old in snapshots.iter().rev().filter(is_old) {
+        if unless_damaged(archive.read_through(old).await)?.is_ok() {
+            oldest = Some(old);
+            break;
+        }
+    }
+    let Some(oldest) = oldest else { return Ok(()) };
+    let segments = archive.segments(new.cluster, Index(0)).await?;
+    // The snapshots go first. Without its segments, a snapshot would look like the start of a gap.
+    for objects in [&snapshots, &segments] {
+        let expired = objects.iter().filter(|it| it.name < oldest.name);
+        let deletions =
+            stream::iter(expired).map(async |it| archive.bucket.delete(&it.name.to_string()).await);
+        deletions.buffered(DELETIONS_MAX).try_collect::<()>().await?;
+    }
+    Ok(())
+}
