@@ -9,7 +9,8 @@
 //! * `up`, `demo`, `bench`, `trace`: people who try out, measure or debug Quorate.
 //! * `ledger`: users of the separate program `quorate-ledger`.
 //!
-//! `args` defines the command line. Two more crates are in this folder: `common` has the code that the commands share,
+//! `args` defines the command line, and `sources` and `archive` read states without a cluster.
+//! Two more crates are in this folder: `common` has the code that the commands share,
 //! and `local` runs the cluster for `up` and `demo`.
 //!
 //! The protocol is in the libraries, not here. The commands of a layer, such as `device`, `spool` and `sink`, are in its crate.
@@ -23,6 +24,7 @@ mod demo;
 mod bench;
 mod trace;
 mod ledger;
+mod archive;
 mod sources;
 mod wildcard;
 mod args;
@@ -104,8 +106,8 @@ fn run(command: Command) -> Result<Code, Failure> {
             client(&connect, data::data(&connect, *args))
         }
         Command::Spool(args) => client(&args.connect.clone(), quorate_spool::spool(args)),
-        Command::Verify { source, connect, output } => {
-            client(&connect, data::offline::verify(&source, &connect, output.format()))
+        Command::Verify { source, key, connect, output } => {
+            client(&connect, data::offline::verify(&source, (&connect, &key), output.format()))
         }
         Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
         Command::Run(args) => client(&args.connect.clone(), shell::run(args)),

@@ -1,4 +1,5 @@
 //! Reads a state from any place that holds one: a machine, its retired data, a data directory, or a backup.
+//! `archive` reads an archive.
 
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};

@@ -18,10 +18,10 @@ groups:
           summary: "The cluster is unavailable."
           action: "Run `quorate status` to find the missing machines, and restart them. No data is lost if their disks are intact. See docs/runbooks/quorum-lost.md."
       - alert: QuorateDataAtRisk
-        expr: max by (code) (quorate_finding{code=~"store_full|cursor_lost|shard_suspended"})
+        expr: max by (code) (quorate_finding{code=~"store_full|cursor_lost|shard_suspended|archive_stopped|archive_shared"})
         labels: { severity: critical }
         annotations:
-          summary: "Writes are refused, or a reader has lost changes: {{ $labels.code }}."
+          summary: "Writes are refused, or changes were lost: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateMachineNotReady
         expr: quorate_finding{code=~"thread_hung|certificate_expired|node_catching_up|node_isolated|observer_cannot_forward|mqtt_broker_stopped|mqtt_router_stalled"} unless on(instance) quorate_finding{code="cluster_unavailable"}
@@ -31,14 +31,14 @@ groups:
           summary: "{{ $labels.instance }} is not ready: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateMachineNeedsAttention
-        expr: quorate_finding{code=~"certificate_expiring|mqtt_certificate_expiring|disk_slow|disk_low"}
+        expr: quorate_finding{code=~"certificate_expiring|mqtt_certificate_expiring|disk_slow|disk_low|archive_failing|archive_gap"}
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} needs attention: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateDegraded
-        expr: max by (code) (quorate_finding{code=~"machine_down|machine_rejected|machine_disk_empty|server_down|no_server|registry_leaderless|no_spare|one_copy|alone_in_list|not_in_registry|clock_skew"})
+        expr: max by (code) (quorate_finding{code=~"machine_down|machine_rejected|machine_disk_empty|server_down|no_server|registry_leaderless|no_spare|one_copy|alone_in_list|not_in_registry|clock_skew|archive_differs"})
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -51,6 +51,14 @@ groups:
         annotations:
           summary: "A limit is near, or a reader is behind: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
+      - alert: QuorateArchiveLags
+        # A coordinator that has never reached the archive does not know its lag.
+        expr: max(quorate_archive_lag_seconds) > 60 or (max(quorate_finding{code="archive_failing"}) unless max(quorate_archive_lag_seconds))
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The archive has not been updated for a minute or more."
+          action: "`quorate status` shows why. See docs/guides/archive.md."
       - alert: QuorateNodeLags
         expr: max(quorate_position) - on() group_right quorate_applied > 10000
         for: 5m

@@ -29,7 +29,10 @@ const ALERTS: &str = include_str!("../../../deploy/prometheus/alerts.yaml");
 const GENERATED: &str = "<!-- The rest of this page is generated from the table of findings. -->\n";
 
 fn all_kinds() -> impl Iterator<Item = &'static Kind> {
-    kinds::ALL.iter().chain(quorate_mqtt::findings::ALL)
+    kinds::ALL
+        .iter()
+        .chain(quorate_mqtt::findings::ALL)
+        .chain(quorate_archive::layer::findings::ALL)
 }
 
 fn address(machine: u32, port: u16) -> String {
@@ -149,6 +152,7 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
         "unencrypted" => it.nodes[2].address = "10.0.0.3:4748".to_owned(),
         "access_off" => node(it).certificate = Some(Serial([1; 16])),
         "mixed_versions" => node(it).version = "2.1.0".to_owned(),
+        "archive_differs" => node(it).archive = Some(Default::default()),
         "upgrade_unfinished" => node(it).supported_version = 2,
         "cursor_far_behind" => node(it).cursors.far_behind = 1,
         "cursor_lost" => node(it).cursors.lost = 1,

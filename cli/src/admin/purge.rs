@@ -19,7 +19,7 @@ const WATCHERS_DELAY: Duration = Duration::from_secs(1);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const OUT_OF_REACH: &str = "a purge does not reach current values, backups, exports, sinks, snapshots of disks, or \
+const OUT_OF_REACH: &str = "a purge does not reach current values, backups, the archive, exports, sinks, snapshots of disks, or \
     files that were set aside in a data directory; an observer rewrites its files when it has caught up. \
     Treat a secret as leaked, and replace it";
 

@@ -22,6 +22,7 @@ use super::{observers, shard_table};
 use crate::args::Status;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
+use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message, size, table};
 
@@ -149,6 +150,10 @@ fn summary(health: &Health, machines: &[Row]) -> Vec<String> {
         lines.push(format!("mqtt    {}", health.mqtt_addresses().join(", ")));
         lines.push(format!("devices {}", describe_devices(devices)));
     }
+    lines.extend(health.archive().map(|it| match it.lag {
+        Some(lag) => format!("archive {}, at most {} behind", it.address, time::span(lag.0)),
+        None => format!("archive {}, not known to be up to date", it.address),
+    }));
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
     // During an outage, and without a leader, a finding says what the cluster is waiting for.
     let leader = health.server().filter(|it| !it.is_leaderless() && health.outage().is_none());

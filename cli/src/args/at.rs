@@ -25,6 +25,8 @@ pub(crate) enum When {
     Ago(Duration),
     /// The most recent occurrence of this local time of day.
     Clock(Time),
+    /// This local time on the day before today.
+    Yesterday(Time),
     Local(DateTime),
     Exact(Timestamp),
 }
@@ -40,16 +42,22 @@ impl FromStr for At {
             units::parse(span.trim_end(), TIMES).map(|ms| When::Ago(Duration::from_millis(ms)))
         } else if text.contains('-') {
             text.parse().map(When::Exact).or_else(|_| text.parse().map(When::Local)).ok()
+        } else if let Some(time) = text.strip_prefix("yesterday ") {
+            time_of_day(time.trim_start()).map(When::Yesterday)
         } else {
-            // The library wants two digits for the hour.
-            let zero = if text.find(':') == Some(1) { "0" } else { "" };
-            let is_clock = text.contains(':') && !text.contains('+');
-            format!("{zero}{text}").parse().ok().filter(|_| is_clock).map(When::Clock)
+            time_of_day(text).map(When::Clock)
         };
         when.map(Self::Time).ok_or(
-            "expected a revision such as 17, or a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z",
+            "expected a revision such as 17, or a time such as 14:30, 'yesterday 14:30', '10m ago' or 2030-01-31T14:30:00Z",
         )
     }
+}
+
+fn time_of_day(text: &str) -> Option<Time> {
+    // The library wants two digits for the hour.
+    let zero = if text.find(':') == Some(1) { "0" } else { "" };
+    let is_clock = text.contains(':') && !text.contains('+');
+    format!("{zero}{text}").parse().ok().filter(|_| is_clock)
 }
 
 impl When {
@@ -61,6 +69,7 @@ impl When {
             Self::Ago(span) => now.timestamp().checked_sub(span).ok()?,
             Self::Clock(time) if time <= latest.time() => local(latest.date().to_datetime(time))?,
             Self::Clock(time) => local(latest.date().yesterday().ok()?.to_datetime(time))?,
+            Self::Yesterday(time) => local(now.date().yesterday().ok()?.to_datetime(time))?,
             Self::Local(time) => local(time)?,
             Self::Exact(time) => time,
         };
@@ -89,6 +98,7 @@ mod tests {
             ("9:05:07", "2030-01-31T07:05:07Z"),
             ("15:00:30", "2030-01-31T13:00:30Z"),
             ("23:00", "2030-01-30T21:00:00Z"),
+            ("yesterday 9:05", "2030-01-30T07:05:00Z"),
             ("10m ago", "2030-01-31T12:50:00Z"),
             ("1500 ms ago", "2030-01-31T12:59:58.5Z"),
             ("2030-01-30 14:30", "2030-01-30T12:30:00Z"),

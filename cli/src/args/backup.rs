@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_archive::layer::KeyArgs;
 use quorate_cli_common::args::{Consistency, parse_number};
 use quorate_client::router::ShardId;
 use quorate_shards::commands::parse_id;
@@ -23,10 +24,12 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(conflicts_with_all = ["force", "from", "prefix", "at"])]
     pub(crate) keep: Option<u16>,
-    /// Read one machine's files instead of connecting to a cluster: its ADDRESS, ADDRESS/retired/NAME, or a data directory.
-    /// This needs no quorum, and includes writes that may not have been committed
-    #[arg(long, value_name = "SOURCE", conflicts_with_all = ["at", "via", "max_age"])]
+    /// Read an archive such as s3://BUCKET/PATH, or one machine's files: its ADDRESS, ADDRESS/retired/NAME, or a data
+    /// directory. This needs no quorum. A machine's files include writes that may not have been committed
+    #[arg(long, value_name = "SOURCE", conflicts_with_all = ["via", "max_age"])]
     pub(crate) from: Option<String>,
+    #[command(flatten)]
+    pub(crate) key: KeyArgs,
     /// Include only the keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,

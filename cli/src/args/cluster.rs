@@ -12,6 +12,7 @@ use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
+use quorate_archive::layer::{ArchiveArgs, KeyArgs};
 use quorate_cli_common::args::{
     ClusterArgs, OperatorArgs, OutputArgs, ProcessArgs, TlsArgs, parse_duration, parse_node,
 };
@@ -112,10 +113,16 @@ pub(crate) struct Recover {
     /// [default: the addresses in --server]
     #[arg(value_name = "MACHINE")]
     pub(crate) machines: Vec<String>,
-    /// The data to keep: a backup, `-` for one on standard input, a data directory, the ADDRESS of a machine or an observer,
-    /// ADDRESS/retired/NAME, or `nothing` [default: the machines' data that has all writes of the others]
+    /// The data to keep: a backup, `-` for one on standard input, an archive such as s3://BUCKET/PATH, a data directory, the
+    /// ADDRESS of a machine or an observer, ADDRESS/retired/NAME, or `nothing` [default: the data of the machines or of
+    /// their archive that has all writes of the others]
     #[arg(long, value_name = "SOURCE")]
     pub(crate) from: Option<String>,
+    /// Go back to the archive's state at this revision, or at a time such as 'yesterday 10:42' or '10m ago'
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) at: Option<super::At>,
+    #[command(flatten)]
+    pub(crate) key: KeyArgs,
     /// Give up the cluster with this id, although it is available or could become so. Can be repeated
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) force: Vec<ClusterId>,
@@ -123,7 +130,7 @@ pub(crate) struct Recover {
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Only delete the data that earlier recoveries have set aside on these machines
-    #[arg(long, conflicts_with_all = ["from", "force", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["from", "at", "force", "dry_run"])]
     pub(crate) delete_retired: bool,
     /// Do not ask for confirmation
     #[arg(long)]
@@ -168,6 +175,8 @@ pub(crate) struct Serve {
     pub(crate) relay: RelayArgs,
     #[command(flatten)]
     pub(crate) options: NodeOptions,
+    #[command(flatten)]
+    pub(crate) archive: ArchiveArgs,
     #[command(flatten)]
     pub(crate) secure: TlsArgs,
     #[command(flatten)]
@@ -219,6 +228,8 @@ pub(crate) struct Node {
     pub(crate) relay: RelayArgs,
     #[command(flatten)]
     pub(crate) options: NodeOptions,
+    #[command(flatten)]
+    pub(crate) archive: ArchiveArgs,
     #[command(flatten)]
     pub(crate) process: ProcessArgs,
 }

@@ -279,6 +279,11 @@ pub(crate) struct History {
     /// Show the changes to all keys with this prefix, as far back as the history is retained
     #[arg(long)]
     pub(crate) prefix: Option<String>,
+    /// Read an archive such as s3://BUCKET/PATH, which reaches further back than the cluster
+    #[arg(long, value_name = "URL")]
+    pub(crate) from: Option<String>,
+    #[command(flatten)]
+    pub(crate) archive: quorate_archive::layer::KeyArgs,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]

@@ -109,13 +109,16 @@ pub(crate) enum Command {
     /// Copy the changes of a key prefix into a database (change data capture)
     #[command(subcommand)]
     Sink(SinkCommand),
-    /// Verify that a backup, or the data of a node, is complete and matches its checksums
+    /// Verify that a backup, an archive or the data of a node is complete and matches its checksums
     ///
+    /// For an archive, lists the times that can be restored. Exits with 7 if it has a gap, and with 3 if it has damaged objects.
     /// Damage to the last write of a node's log looks like an interrupted write, and is not reported.
     Verify {
-        /// A backup, `-` for one on standard input, a data directory, the ADDRESS of a machine or an observer, or
-        /// ADDRESS/retired/NAME
+        /// A backup, `-` for one on standard input, an archive such as s3://BUCKET/PATH, a data directory, the ADDRESS of a
+        /// machine or an observer, or ADDRESS/retired/NAME
         source: PathBuf,
+        #[command(flatten)]
+        key: quorate_archive::layer::KeyArgs,
         #[command(flatten)]
         connect: ConnectArgs,
         #[command(flatten)]

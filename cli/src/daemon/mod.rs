@@ -8,6 +8,7 @@ mod placement;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_archive::layer::Archiver;
 use quorate_cli_common::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
 use quorate_cli_common::args::{ProcessArgs, TlsArgs};
 use quorate_cli_common::connect::{ClusterTarget, nearest_dir};
@@ -28,15 +29,19 @@ use crate::args;
 /// The timeout of `quorate ready`. It exceeds the total time of the `/readyz` checks.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the layers that every machine and observer runs. This is the only place where layers are plugged in.
-fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
-    vec![Box::new(args.mqtt.clone()), Box::new(quorate_shards::Recovery)]
+/// Returns the layers of a machine or an observer. This is the only place where layers are plugged in.
+fn layers(args: &args::NodeOptions, archiver: Option<Archiver>) -> Vec<Box<dyn Layer>> {
+    let mut all: Vec<Box<dyn Layer>> =
+        vec![Box::new(args.mqtt.clone()), Box::new(quorate_shards::Recovery)];
+    all.extend(archiver.map(|it| Box::new(it) as _));
+    all
 }
 
 pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
     if args.witness && args.options.mqtt.mqtt.is_some() {
         print_message("warning: a witness has no node, so --mqtt has no effect");
     }
+    let archiver = Archiver::of(&args.archive).map_err(Failure::usage)?;
     let Some(Placement { cluster, address }) = wait_for_placement(args)? else {
         return Ok(Code::Done);
     };
@@ -49,7 +54,7 @@ pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
         zone: args.zone.clone(),
         alphanumeric: args.alphanumeric,
         relay: !args.relay.no_relay,
-        node: node_options(&args.options),
+        node: node_options(&args.options, archiver),
         options: options(&args.secure, &args.process),
     };
     finish(machine.run(mode(&args.process)))
@@ -94,7 +99,7 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
         servers: ClusterTarget::find(&args.cluster, &nearest_dir())?.addresses,
         data: args.data,
         relay: !args.relay.no_relay,
-        node: node_options(&args.options),
+        node: node_options(&args.options, Archiver::of(&args.archive).map_err(Failure::usage)?),
         options: options(&args.cluster.secure, &args.process),
     };
     finish(node.run(mode(&args.process)))
@@ -107,7 +112,7 @@ pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
         address: args.process.advertise.clone(),
         machines: machines.collect::<Result<_, _>>()?,
         data: args.data,
-        node: node_options(&args.options),
+        node: node_options(&args.options, None),
         options: options(&args.secure, &args.process),
     };
     finish(observer.run(mode(&args.process)))
@@ -129,7 +134,7 @@ pub(crate) async fn ready(args: &args::Ready) -> Result<Code, Failure> {
     }
 }
 
-fn node_options(args: &args::NodeOptions) -> NodeOptions {
+fn node_options(args: &args::NodeOptions, archiver: Option<Archiver>) -> NodeOptions {
     NodeOptions {
         public_address: args.advertise_clients.clone(),
         http: args.http.as_deref().map(|at| with_port(at, quorate_http::PORT)),
@@ -138,7 +143,7 @@ fn node_options(args: &args::NodeOptions) -> NodeOptions {
         cluster_name: args.cluster_name.clone(),
         etcd: args.etcd.as_deref().map(|at| with_port(at, ETCD_PORT)),
         log_segment_bytes: args.log_segment_bytes,
-        layers: layers(args),
+        layers: layers(args, archiver),
     }
 }
 

@@ -4,7 +4,7 @@
 //!   the commands.
 //! * `import`, `directory`: make a prefix equal to a directory or a file. `diff` shows the changes, also for `undo`.
 //! * [`running`]: the user's command, which must not outlive its lock.
-//! * `offline`: creates a backup from one machine's files.
+//! * `offline`: reads an archive or one machine's files, for `--from`.
 //! * `from_etcd`: imports from a running etcd.
 //! * [`hints`]: suggests another command if a command finds nothing.
 //! * `origin`: reports which node answered a read, and which nodes agreed.
@@ -105,7 +105,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     let input = Input { may_ask: is_at_terminal(), ..Input::take(&command, true)? };
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
-    if let Some(done) = offline::backup_if_named(&command).await {
+    if let Some(done) = offline::run_if_named(&command).await {
         return done.map(|()| Code::Done);
     }
     let target = ClusterTarget::with_login_via(connect, command.via())?;
@@ -131,7 +131,7 @@ pub(crate) async fn answer(
     mut command: Data,
     input: Input,
 ) -> Result<Option<CommandOutput>, Failure> {
-    if let Some(done) = offline::backup_if_named(&command).await {
+    if let Some(done) = offline::run_if_named(&command).await {
         return done.map(|()| None);
     }
     let is_verbose = command.common().request.verbose;

@@ -1,8 +1,9 @@
-//! `quorate backup --from` and `quorate verify`, which read the files of one node or observer.
+//! `backup --from`, `history --from` and `verify`, which read an archive or the files of one node or observer.
 
 use std::path::Path;
 
 use quorate_admin::backup::{AsOf, BackupWriter, Provenance, system_range};
+use quorate_archive::layer::{Address, KeyArgs};
 use quorate_cli_common::args::{ConnectArgs, Format};
 use quorate_cli_common::data::backup_file::BackupFile;
 use quorate_cli_common::data::time;
@@ -14,21 +15,49 @@ use quorate_node::shell::offline::SavedState;
 use quorate_protocol::units::counted;
 
 use super::keys::prefix_range;
-use crate::args::{Backup, Data};
+use crate::archive::{self, Reader};
+use crate::args::{Backup, Data, History};
 use crate::sources;
 
-/// Runs `command` if it is a `backup` or an `export` with `--from`. Returns `None` for all other commands, which need a
-/// cluster.
-pub(super) async fn backup_if_named(command: &Data) -> Option<Result<(), Failure>> {
-    let (Data::Backup(args) | Data::Export(args)) = command else { return None };
-    let is_plain = matches!(command, Data::Export(_));
-    Some(backup(args.from.as_deref()?, args, is_plain).await)
+/// Runs `command` if it reads a source that `--from` names. Returns `None` for all other commands, which need a cluster.
+pub(super) async fn run_if_named(command: &Data) -> Option<Result<(), Failure>> {
+    Some(match command {
+        Data::Backup(args) => backup(args.from.as_deref()?, args, false).await,
+        Data::Export(args) => backup(args.from.as_deref()?, args, true).await,
+        Data::History(args) => history(args.from.as_deref()?, args).await,
+        _ => return None,
+    })
+}
+
+async fn history(source: &str, args: &History) -> Result<(), Failure> {
+    let range = match &args.key {
+        Some(key) => Range::Key(key.as_str().into()),
+        None => prefix_range(args.prefix.as_deref().unwrap_or_default()),
+    };
+    Reader::open(source, &args.archive).await?.history(&range, args.common.request.format()).await
+}
+
+async fn read(source: &str, args: &Backup) -> Result<SavedState, Failure> {
+    if Address::is_meant(source) {
+        let until = archive::until(args.at)?;
+        let reader = Reader::open(source, &args.key).await?;
+        let saved = reader.restore(&reader.only(until).await?, until).await?;
+        return match saved.summary.is_intact {
+            true => Ok(saved),
+            false => Err(Failure::refused("the archive's last state cannot be restored").hint(
+                format!("for the last state before the gap, add --at {}", saved.store.revision()),
+            )),
+        };
+    }
+    if args.at.is_some() {
+        return Err(archive::needs_archive());
+    }
+    sources::read_named(source, &args.common.connect).await
 }
 
 async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let mut to = BackupFile::create(&args.file, args.force)?;
-    let SavedState { store, summary, settings, .. } =
-        sources::read_named(source, &args.common.connect).await?;
+    let SavedState { store, summary, settings, .. } = read(source, args).await?;
     if !summary.is_intact && !is_plain {
         return Err(Failure::refused(format!(
             "{source} has lost data, so a backup would be incomplete"
@@ -90,12 +119,15 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
 /// Reads a whole source, which checks all its checksums.
 pub(crate) async fn verify(
     source: &Path,
-    connect: &ConnectArgs,
+    (connect, key): (&ConnectArgs, &KeyArgs),
     format: Format,
 ) -> Result<Code, Failure> {
     let Some(name) = source.to_str().filter(|name| !sources::is_backup(name)) else {
         return super::backup::verify(source, format);
     };
+    if Address::is_meant(name) {
+        return Reader::open(name, key).await?.verify(format).await;
+    }
     let SavedState { summary, damage, .. } = sources::read_named(name, connect).await?;
     let keys = counted(summary.keys, "key");
     let as_of = AsOf::Revision(summary.end.revision);

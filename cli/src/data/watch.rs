@@ -20,7 +20,7 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), Failure> {
-    let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;
+    let args::History { key, prefix, consistency, common: args::Common { request, .. }, .. } = args;
     let options = read_options(request, consistency);
     let report_dropped = |oldest: Option<Revision>| {
         if let Some(oldest) = oldest {

@@ -17,9 +17,11 @@ use quorate_admin::import::wrong_clock;
 use quorate_cli_common::address::server_address;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
+use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, json_line, print_data, print_message};
 use quorate_client::ErrorKind;
+use quorate_protocol::lineage::Predecessor;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{Founding, StateSummary};
 use quorate_protocol::time::Timestamp;
@@ -55,7 +57,7 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     let check = |findings: &Findings| {
         findings.check(&named, &args.force).map_err(|why| plan::refusal(why, findings, &named))
     };
-    let mut survey = Survey::take(&machines, args.from.as_deref()).await?;
+    let mut survey = Survey::take(&machines, &args).await?;
     show(format, &plan::sources(&survey.findings, &machines))?;
     check(&survey.findings)?;
     let mut kept = survey.choose()?;
@@ -123,11 +125,14 @@ async fn found(
     if !jump.is_by_clock {
         print_message(&wrong_clock(store.revision()));
     }
-    let settings = findings.settings(
+    let mut settings = findings.settings(
         kept.map(|index| &findings.sources[index]),
         store.shard_identity(),
         named,
     );
+    for &cluster in survey.archived.iter().rev() {
+        settings.lineage.add(Predecessor { cluster, ..Predecessor::default() });
+    }
     let founding = founding(&waiting.surveys(), (settings, first), random);
     store.start_successor(founding.site(), first, now);
     waiting.found(&founding, &mut store).await?;
@@ -142,6 +147,14 @@ async fn found(
         "recovered: cluster {} has {keys}, and starts at revision {}",
         founding.cluster, jump.revision
     ));
+    if !survey.archived.is_empty() {
+        print_message(
+            "check that `quorate status` shows the archive as up to date; at new addresses, it needs a new path",
+        );
+    }
+    if let Some(last) = kept.and_then(|index| findings.sources[index].state.last_write) {
+        print_message(&format!("it has the writes up to {}", time::local(last)));
+    }
     if let Some(shard) = founding.settings.shard {
         print_message(&format!(
             "{} is suspended; continue with `quorate shard resume {}`",

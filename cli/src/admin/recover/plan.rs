@@ -102,7 +102,7 @@ pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String])
         Obstacle::NotNeeded(cluster) => {
             unchanged("the cluster is available, or can become so with these machines").hint(format!(
                 "see `quorate status`, and replace lost machines with `quorate machine replace`. To give up the \
-                 cluster all the same, for example because its disks were rolled back, add --force {cluster}"
+                 cluster all the same, for example to go back to an earlier state or because its disks were rolled back, add --force {cluster}"
             ))
         }
     }
@@ -160,7 +160,7 @@ pub(super) fn describe(
     if kept.is_none() || !findings.loses_nothing(source) {
         lines.push(
             "A majority of the old machines that is only frozen or cut off can accept writes until it has found the new \
-             cluster, so make sure that they are down."
+             cluster. Unless this is a test, make sure that they are down."
                 .to_owned(),
         );
     }
@@ -178,7 +178,12 @@ fn losses(findings: &Findings, kept: &Source, store: &Store, has_source: bool) -
             other.state.has_writes.then(Default::default)?
         };
         let Source { name, state, .. } = other;
+        let has_parted = state.end.cluster == kept.state.end.cluster
+            && state.is_rolled_back != kept.state.is_rolled_back;
         Some(match after < state.end.revision {
+            _ if has_parted => format!(
+                "LOST: the writes that {name} has had since the point to which the disks were rolled back."
+            ),
             true => {
                 format!("LOST: revisions {} to {} of {name}.", after.next(), state.end.revision)
             }
@@ -193,5 +198,8 @@ fn losses(findings: &Findings, kept: &Source, store: &Store, has_source: bool) -
         "MAY BE LOST: writes after revision {committed}{time} that only other machines stored, including changes to \
          passwords and revocations. If you have a later backup, use --from."
     );
-    findings.sources.iter().filter_map(lost).chain([unseen]).collect()
+    let has_lost = has_source && !kept.state.is_intact;
+    let damaged = has_lost
+        .then(|| format!("LOST: the later writes that {} had before it was damaged.", kept.name));
+    findings.sources.iter().filter_map(lost).chain(damaged).chain([unseen]).collect()
 }

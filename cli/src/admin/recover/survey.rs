@@ -1,14 +1,21 @@
 //! Finds the sources of a recovery, and reads them.
 
+use std::collections::BTreeSet;
+
+use quorate_archive::core::Until;
+use quorate_archive::layer::{Address, KeyArgs};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_node::shell::offline::SavedState;
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_server::recovery::{Choice, Findings, Source};
 use quorate_store::Store;
 use quorate_transport::Credentials;
 
 use super::machines::{Machine, Machines};
+use crate::archive::{self, Reader};
+use crate::args::Recover;
 use crate::sources::{Place, RETIRED, is_backup, read_backup};
 
 /// The operator's choice.
@@ -19,12 +26,18 @@ enum Wanted {
     Source(usize),
 }
 
+/// Where the state of a source is.
+enum Origin {
+    Files(Place),
+    /// A backup or an archive, which is read only once. `None` once the state is taken, or if it cannot be chosen.
+    Read(Option<Box<Store>>),
+}
+
 pub(super) struct Survey {
     pub(super) findings: Findings,
-    /// The place of each source. `None` for a backup.
-    places: Vec<Option<Place>>,
-    /// The state of the backup, until it is loaded. Standard input cannot be read twice.
-    backup: Option<Store>,
+    /// The clusters in the machines' archive, readable or not. The new cluster takes their place there.
+    pub(super) archived: Vec<ClusterId>,
+    origins: Vec<Origin>,
     wanted: Wanted,
     /// Whether some data could not be read.
     has_unread: bool,
@@ -32,12 +45,22 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Reads all data of the machines, and the source that `from` names.
-    pub(super) async fn take(machines: &Machines, from: Option<&str>) -> Result<Self, Failure> {
+    /// Reads all data of the machines, their archive, and the source that `--from` and `--at` name.
+    pub(super) async fn take(machines: &Machines, args: &Recover) -> Result<Self, Failure> {
+        let until = archive::until(args.at)?;
+        let archives: BTreeSet<_> =
+            machines.all().filter_map(|it| it.survey.archive.as_deref()).collect();
+        let from = args
+            .from
+            .as_deref()
+            .or(archives.first().copied().filter(|_| args.at.is_some() && archives.len() == 1));
+        if args.at.is_some() && !from.is_some_and(Address::is_meant) {
+            return Err(archive::needs_archive());
+        }
         let mut survey = Self {
             findings: Findings { machines: machines.surveys(), sources: Vec::new() },
-            places: Vec::new(),
-            backup: None,
+            archived: Vec::new(),
+            origins: Vec::new(),
             wanted: Wanted::Best,
             has_unread: false,
             credentials: machines.credentials.clone(),
@@ -45,18 +68,71 @@ impl Survey {
         for machine in machines.all() {
             survey.read_machine(machine).await;
         }
+        for address in archives {
+            if let Err(why) = survey.read_archive(address, &args.key).await {
+                survey.has_unread = true;
+                print_message(&format!("warning: cannot read the archive of the machines: {why}"));
+            }
+        }
         survey.wanted = match from {
             None => Wanted::Best,
             Some("nothing") => Wanted::Nothing,
+            Some(name) if Address::is_meant(name) => {
+                Wanted::Source(survey.read_named_archive(name, &args.key, until).await?)
+            }
             Some(name) => Wanted::Source(survey.read_other(name).await?),
         };
         Ok(survey)
     }
 
-    fn add(&mut self, source: Source, place: Option<Place>) -> usize {
+    fn add(&mut self, source: Source, origin: Origin) -> usize {
         self.findings.sources.push(source);
-        self.places.push(place);
-        self.places.len() - 1
+        self.origins.push(origin);
+        self.origins.len() - 1
+    }
+
+    fn add_read(&mut self, name: String, saved: SavedState) -> usize {
+        let SavedState { store, summary, settings, .. } = saved;
+        self.add(
+            Source { name, live: None, state: summary, settings },
+            Origin::Read(Some(Box::new(store))),
+        )
+    }
+
+    /// Adds the last state of each cluster in the archive that may be the current one.
+    async fn read_archive(&mut self, address: &str, key: &KeyArgs) -> Result<(), Failure> {
+        let reader = Reader::open(address, key).await?;
+        self.archived.extend(reader.clusters());
+        if reader.is_empty() {
+            return Ok(());
+        }
+        for folder in reader.current(Until::End).await? {
+            let saved = reader.restore(&folder, Until::End).await?;
+            self.add_read(reader.name_of(&folder), saved);
+        }
+        Ok(())
+    }
+
+    /// Adds the wanted state of an archive. Its last state becomes a source too, because it shows what is given up.
+    async fn read_named_archive(
+        &mut self,
+        address: &str,
+        key: &KeyArgs,
+        until: Until,
+    ) -> Result<usize, Failure> {
+        let reader = Reader::open(address, key).await?;
+        let folder = reader.only(until).await?;
+        let name = reader.name_of(&folder);
+        let last = match self.findings.sources.iter().position(|it| it.name == name) {
+            Some(index) => index,
+            None => self.add_read(name.clone(), reader.restore(&folder, Until::End).await?),
+        };
+        if until == Until::End {
+            return Ok(last);
+        }
+        self.origins[last] = Origin::Read(None);
+        let saved = reader.restore(&folder, until).await?;
+        Ok(self.add_read(format!("{name} --at {}", saved.store.revision()), saved))
     }
 
     async fn read_machine(&mut self, machine: &Machine) {
@@ -67,7 +143,7 @@ impl Survey {
         if let Some(SavedState { summary, settings, .. }) = self.try_read(address, &place).await {
             let state = summary.knowing(survey.applied);
             let live = Some(survey.disk.id).filter(|_| !is_observer);
-            self.add(Source { name: address.clone(), live, state, settings }, Some(place));
+            self.add(Source { name: address.clone(), live, state, settings }, Origin::Files(place));
         }
         for retired in &survey.retired {
             let (name, place) =
@@ -78,7 +154,7 @@ impl Survey {
             };
             if let Some(state) = state {
                 let settings = retired.settings.clone();
-                self.add(Source { name, live: None, state, settings }, Some(place));
+                self.add(Source { name, live: None, state, settings }, Origin::Files(place));
             }
         }
     }
@@ -92,12 +168,6 @@ impl Survey {
     }
 
     async fn read_other(&mut self, name: &str) -> Result<usize, Failure> {
-        let source = |SavedState { summary, settings, .. }: &SavedState| Source {
-            name: name.to_owned(),
-            live: None,
-            state: *summary,
-            settings: settings.clone(),
-        };
         if is_backup(name) {
             if self.findings.is_of_shard() {
                 return Err(Failure::refused(
@@ -105,17 +175,20 @@ impl Survey {
                 )
                 .hint("see docs/runbooks/shard-lost.md"));
             }
-            let saved = read_backup(name)?;
-            let index = self.add(source(&saved), None);
-            self.backup = Some(saved.store);
-            return Ok(index);
+            return Ok(self.add_read(name.to_owned(), read_backup(name)?));
         }
         let place = Place::named(name, &self.credentials).await?;
-        if let Some(index) = self.places.iter().position(|known| known.as_ref() == Some(&place)) {
+        if let Some(index) =
+            self.origins.iter().position(|it| matches!(it, Origin::Files(known) if *known == place))
+        {
             return Ok(index);
         }
-        let saved = place.expect_state(name, &self.credentials).await?;
-        Ok(self.add(source(&saved), Some(place)))
+        let SavedState { summary, settings, .. } =
+            place.expect_state(name, &self.credentials).await?;
+        Ok(self.add(
+            Source { name: name.to_owned(), live: None, state: summary, settings },
+            Origin::Files(place),
+        ))
     }
 
     /// Returns the index of the source to keep, or `None` to start empty.
@@ -124,15 +197,26 @@ impl Survey {
             (Wanted::Nothing, _) => return Ok(None),
             (Wanted::Source(index), _) => return Ok(Some(index)),
             (Wanted::Best, _) if self.has_unread => {
-                "some data could not be read, and may have later writes"
+                return Err(Failure::usage("a source must be chosen: some data could not be read, and may have later writes").hint(
+                    "fix the cause of the warning above, and run the command again. Only to give up that data, choose \
+                     other data with --from",
+                ));
+            }
+            (Wanted::Best, Choice::Best(index)) if self.has_gap(index) => {
+                "the archive has later writes, which a gap makes unreadable"
             }
             (Wanted::Best, Choice::Best(index)) => return Ok(Some(index)),
             (Wanted::Best, Choice::Nothing) => "the machines that have answered have no data",
             (Wanted::Best, Choice::Ambiguous) => "each source lacks writes that another may have",
         };
         Err(Failure::usage(format!("a source must be chosen: {why}")).hint(
-            "add --from with a source from the list, a backup, a data directory, the address of an observer, or `nothing`",
+            "add --from with a source from the list, a backup, an archive, a data directory, the address of an observer, or `nothing`",
         ))
+    }
+
+    fn has_gap(&self, index: usize) -> bool {
+        matches!(self.origins[index], Origin::Read(_))
+            && !self.findings.sources[index].state.is_intact
     }
 
     /// Returns the summary of each source.
@@ -143,8 +227,13 @@ impl Survey {
     /// Reads the whole state of a source.
     pub(super) async fn load(&mut self, kept: Option<usize>) -> Result<Store, Failure> {
         let Some(index) = kept else { return Ok(Store::new()) };
-        let Some(place) = &self.places[index] else {
-            return Ok(self.backup.take().expect("a backup does not change, so it is loaded once"));
+        let place = match &mut self.origins[index] {
+            Origin::Files(place) => place,
+            Origin::Read(store) => {
+                return Ok(*store
+                    .take()
+                    .expect("this state does not change, so it is loaded once"));
+            }
         };
         let source = &mut self.findings.sources[index];
         let SavedState { store, summary, damage, .. } =
@@ -168,7 +257,7 @@ impl Survey {
             let source = &mut self.findings.sources[index];
             source.state = state;
             source.settings.clone_from(&retired.settings);
-            self.places[index] = Some(Place::Remote {
+            self.origins[index] = Origin::Files(Place::Remote {
                 is_observer: false,
                 address: after.address.clone(),
                 data: retired.name.clone(),

@@ -1,0 +1,273 @@
+//! Reads an archive for `recover`, `backup --from`, `history --from` and `verify`.
+
+use std::fmt::Write as _;
+use std::ops::ControlFlow;
+
+use jiff::Zoned;
+use quorate_archive::core::{
+    Archive, Error, Folder, Inspection, Point, Replay, Restored, Span, Until,
+};
+use quorate_archive::layer::{Address, KeyArgs, Storage};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::data::lines::change_lines;
+use quorate_cli_common::data::time;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{json_line, print_data, print_message, progress, progress_bar};
+use quorate_node::shell::offline::SavedState;
+use quorate_protocol::command::{Range, WatchPosition, WatchScope};
+use quorate_protocol::ids::{ClusterId, Revision};
+use quorate_protocol::rpc::recovery::StateSummary;
+use quorate_protocol::time::Timestamp;
+use quorate_protocol::units::counted;
+use quorate_store::Store;
+use serde_json::json;
+
+use crate::args::At;
+
+/// The amount of history that is printed at once.
+const PRINTED_BYTES_MAX: usize = 1 << 20;
+
+/// An archive, and the listing of its folders.
+pub(crate) struct Reader {
+    address: Address,
+    archive: Archive<Storage>,
+    folders: Vec<Folder>,
+}
+
+/// Resolves `--at`.
+pub(crate) fn until(at: Option<At>) -> Result<Until, Failure> {
+    Ok(match at {
+        None => Until::End,
+        Some(At::Revision(revision)) => Until::Revision(Revision(revision)),
+        Some(At::Time(when)) => {
+            Until::Time(Timestamp(when.ms(&Zoned::now()).ok_or_else(|| {
+                Failure::usage(
+                    "the time is in the future or before 1970; specify a time in the past",
+                )
+            })?))
+        }
+    })
+}
+
+/// Returns the error for `--at` with a source that has only one state.
+pub(crate) fn needs_archive() -> Failure {
+    Failure::usage("--at needs an archive, because other sources have only their last state")
+        .hint("add --from with the archive's address, such as s3://BUCKET/PATH")
+}
+
+fn shown(point: Point) -> String {
+    format!("{} (revision {})", time::local(point.time), point.revision)
+}
+
+fn failure(address: &Address, error: &Error) -> Failure {
+    progress("");
+    let why = format!("{address}: {error}");
+    match error {
+        Error::Bucket(_) => Failure::unavailable(why),
+        Error::TooEarly(first) => Failure::refused(format!("--at is too early: {address} begins at {}", shown(*first))),
+        Error::Gap(last) => Failure::refused(format!("{address} lacks the writes after {}", shown(*last)))
+            .hint(format!(
+                "for the last state before that, use --at {}; `quorate verify {address}` lists the times that can be restored",
+                last.revision
+            )),
+        Error::NoSnapshot => Failure::refused(why).hint("`quorate verify` with the archive's address lists all that can be restored"),
+        _ => Failure::refused(why),
+    }
+}
+
+impl Reader {
+    pub(crate) async fn open(address: &str, key: &KeyArgs) -> Result<Self, Failure> {
+        let address: Address = address.parse().map_err(Failure::usage)?;
+        let key = key.read().map_err(Failure::usage)?;
+        let listing = async {
+            progress(&format!("listing {address}"));
+            let bucket = Storage::open(&address).await?;
+            let progress =
+                |done: u64, all: u64| progress_bar(done >> 20, all >> 20, "MiB of the archive");
+            let archive = Archive { bucket, key, progress };
+            Ok((archive.folders(address.cluster).await?, archive))
+        };
+        let (folders, archive) = listing.await.map_err(|error| failure(&address, &error))?;
+        progress("");
+        Ok(Self { address, archive, folders })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.folders.is_empty()
+    }
+
+    pub(crate) fn clusters(&self) -> impl Iterator<Item = ClusterId> {
+        self.folders.iter().map(|it| it.cluster)
+    }
+
+    fn expect_folders(&self) -> Result<&[Folder], Failure> {
+        match self.is_empty() {
+            true => Err(Failure::refused(format!(
+                "{} is empty; check the path, and whether `quorate status` reports uploads",
+                self.address
+            ))),
+            false => Ok(&self.folders),
+        }
+    }
+
+    /// Returns the argument of `--from` that selects a folder.
+    pub(crate) fn name_of(&self, folder: &Folder) -> String {
+        self.address.of(folder.cluster).to_string()
+    }
+
+    /// Returns the folders of the clusters that may have been the current one at `until`.
+    pub(crate) async fn current(&self, until: Until) -> Result<Vec<Folder>, Failure> {
+        let current = self.archive.current(self.expect_folders()?.to_vec(), until).await;
+        progress("");
+        current.map_err(|error| failure(&self.address, &error))
+    }
+
+    /// Like [`current`](Self::current), but the operator must choose between several.
+    pub(crate) async fn only(&self, until: Until) -> Result<Folder, Failure> {
+        <[Folder; 1]>::try_from(self.current(until).await?).map(|[it]| it).map_err(|all| {
+            let names: Vec<_> = all.iter().map(|it| self.name_of(it)).collect();
+            Failure::usage(format!(
+                "several clusters have written to {}; choose one with --from",
+                self.address
+            ))
+            .hint(format!(
+                "{}\n`quorate verify {}` shows the times of each",
+                names.join("\n"),
+                self.address
+            ))
+        })
+    }
+
+    /// Replays a folder. The state is not intact if a gap makes later objects unusable.
+    pub(crate) async fn restore(
+        &self,
+        folder: &Folder,
+        until: Until,
+    ) -> Result<SavedState, Failure> {
+        let address = self.address.of(folder.cluster);
+        let mut replay = Replay::new(&self.archive, folder);
+        let restored = replay.restore(until).await;
+        progress("");
+        replay.damage.iter().for_each(|it| print_message(&format!("warning: {it}")));
+        let restored = restored.map_err(|error| failure(&address, &error))?;
+        let end = shown(restored.point());
+        if restored.is_before_gap && until == Until::End {
+            print_message(&format!(
+                "warning: {address} has a gap, so its writes after {end} cannot be read"
+            ));
+        } else if restored.is_end && matches!(until, Until::Time(_)) {
+            print_message(&format!(
+                "warning: {address} ends at {end}; any later writes were not uploaded"
+            ));
+        }
+        let Restored { store, settings, is_before_gap, .. } = restored;
+        let is_intact = !is_before_gap || until != Until::End;
+        let summary = StateSummary { is_intact, ..store.summary(folder.cluster) };
+        Ok(SavedState { store, summary, settings: Some(settings), damage: None })
+    }
+
+    /// Reads every object, and prints the times that can be restored.
+    pub(crate) async fn verify(&self, format: Format) -> Result<Code, Failure> {
+        let (mut gaps, mut damaged) = (0, 0);
+        for folder in self.expect_folders()? {
+            let mut replay = Replay::new(&self.archive, folder);
+            let reading = async {
+                let found = replay.inspect(&mut |_| ControlFlow::Continue(())).await?;
+                replay.check_snapshots(&found).await.map(|()| found)
+            };
+            let found =
+                reading.await.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
+            progress("");
+            gaps += found.spans.iter().filter(|it| it.is_before_gap).count()
+                + usize::from(found.spans.is_empty());
+            damaged += replay.damage.len();
+            let damage: Vec<_> = replay.damage.iter().map(ToString::to_string).collect();
+            print_data(report(&self.name_of(folder), &found, &damage, format))?;
+        }
+        match (gaps, damaged) {
+            (0, 0) => Ok(Code::Done),
+            (_, 0) => Err(Failure::new(Code::Degraded, format!("the archive has {}", counted(gaps, "gap")))),
+            _ => Err(Failure::refused(format!("the archive has {}", counted(damaged, "damaged object"))).hint(
+                "if no range reaches the present, delete the damaged objects; the coordinator then continues with a new \
+                 snapshot",
+            )),
+        }
+    }
+
+    /// Prints all changes to a range, the oldest first.
+    pub(crate) async fn history(&self, range: &Range, format: Format) -> Result<(), Failure> {
+        for folder in self.expect_folders()? {
+            if self.folders.len() > 1 {
+                print_message(&format!("cluster {}:", folder.cluster));
+            }
+            let mut at = WatchPosition::default();
+            let mut printed = Ok(());
+            let mut replay = Replay::new(&self.archive, folder);
+            let mut visit = |store: &Store| {
+                printed = print_changes(store, &mut at, range, format);
+                if printed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            };
+            let found = replay.inspect(&mut visit).await;
+            progress("");
+            printed?;
+            replay.damage.iter().for_each(|it| print_message(&format!("warning: {it}")));
+            let found = found.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
+            if found.spans.is_empty() {
+                return Err(failure(&self.address.of(folder.cluster), &Error::NoSnapshot));
+            }
+            for span in found.spans.iter().filter(|it| it.is_before_gap) {
+                print_message(&format!(
+                    "warning: the archive has a gap after {}, so changes may be missing",
+                    shown(span.last)
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Prints the changes after `at`, as far as the store's history has them.
+fn print_changes(
+    store: &Store,
+    at: &mut WatchPosition,
+    range: &Range,
+    format: Format,
+) -> Result<(), Failure> {
+    while at.revision < store.revision() {
+        *at = match store.changes_after(*at, (range, WatchScope::Changes), PRINTED_BYTES_MAX) {
+            Ok((changes, next)) if changes.is_empty() => next,
+            Ok((changes, next)) => {
+                progress("");
+                print_data(change_lines(&changes, format))?;
+                next
+            }
+            Err(oldest) => WatchPosition { revision: oldest, changes: 0 },
+        };
+    }
+    Ok(())
+}
+
+fn report(name: &str, found: &Inspection, damage: &[String], format: Format) -> String {
+    if format == Format::Json {
+        let point = |it: Point| json!({ "time_ms": it.time.0, "revision": it.revision.0 });
+        let range = |it: &Span| json!({ "from": point(it.first), "to": point(it.last), "gap_follows": it.is_before_gap });
+        let ranges: Vec<_> = found.spans.iter().map(range).collect();
+        return json_line(
+            json!({ "source": name, "keys": found.keys, "ranges": ranges, "damage": damage }),
+        );
+    }
+    let mut text = format!("{name}: {}\n", counted(found.keys, "key"));
+    for Span { first, last, is_before_gap } in &found.spans {
+        let _ = writeln!(text, "  can restore {} to {}", shown(*first), shown(*last));
+        if *is_before_gap {
+            text.push_str("  GAP: the following writes are missing\n");
+        }
+    }
+    if found.spans.is_empty() {
+        text.push_str("  NOTHING can be restored: there is no readable snapshot\n");
+    }
+    for damage in damage {
+        let _ = writeln!(text, "  DAMAGE: {damage}");
+    }
+    text
+}
