@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::{ledger, mqtt, shards, sites, world};
+use crate::{archive, ledger, mqtt, shards, sites, world};
 
 /// The system to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub enum Subject {
     Ledger,
     /// Spools and sinks, over one store.
     Sites,
+    /// The uploaders and the readers of an archive.
+    Archive,
 }
 
 impl Subject {
@@ -34,6 +36,7 @@ impl Subject {
             Self::Shards => " --shards",
             Self::Ledger => " --ledger",
             Self::Sites => " --sites",
+            Self::Archive => " --archive",
         };
         format!("cargo run --release -p quorate-sim --{flag} --seed {seed} --trace -")
     }
@@ -70,6 +73,7 @@ pub fn run_one(
         Subject::Shards => shards::run(seed, is_traced),
         Subject::Ledger => ledger::run(seed, is_traced),
         Subject::Sites => sites::run(seed, is_traced),
+        Subject::Archive => archive::run(seed, is_traced),
     }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),

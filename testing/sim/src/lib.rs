@@ -16,6 +16,7 @@
 //!
 //! * `quotas`: checks quotas, for single clusters and for shards.
 //! * `scheduler`, `network`: the clock with its event queue, and message delay and loss. All simulations but `sites` use them.
+//! * `executor`: tasks and timers, for the simulations of shards and of the archive.
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event loop; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `observer`, `client`: the processes, with shells as thin as the real ones.
@@ -26,6 +27,7 @@
 //! * `shards`: a simulation of shards and their clients, which embeds one cluster of `world` for each shard.
 //! * `ledger`: a separate simulation of a ledger with Byzantine machines.
 //! * `sites`: a separate simulation of spools and sinks over one store.
+//! * `archive`: a separate simulation of the archive over a model of a cluster.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! The simulator does not model threads, sockets or real files, which the tests with real processes cover. Malicious
@@ -36,6 +38,7 @@ mod batch;
 mod rng;
 mod quotas;
 mod scheduler;
+mod executor;
 mod network;
 mod check;
 mod client;
@@ -51,6 +54,7 @@ mod plan;
 mod server;
 mod shards;
 mod sites;
+mod archive;
 mod snapshot;
 mod trace;
 mod unusual;

@@ -25,6 +25,9 @@ struct Args {
     /// Simulate spools and sinks instead of a cluster.
     #[arg(long, conflicts_with_all = ["mqtt", "shards", "ledger"])]
     sites: bool,
+    /// Simulate an archive instead of a cluster.
+    #[arg(long, conflicts_with_all = ["mqtt", "shards", "ledger", "sites"])]
+    archive: bool,
     /// With --shards: run this number of shards once, and count the messages and bytes of common operations.
     #[arg(long, value_name = "SHARDS", num_args = 1.., requires = "shards", value_parser = clap::value_parser!(u32).range(3..=256))]
     costs: Vec<u32>,
@@ -66,6 +69,7 @@ impl Args {
             Self { shards: true, .. } => Subject::Shards,
             Self { ledger: true, .. } => Subject::Ledger,
             Self { sites: true, .. } => Subject::Sites,
+            Self { archive: true, .. } => Subject::Archive,
             _ => Subject::Cluster,
         }
     }

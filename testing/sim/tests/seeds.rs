@@ -184,3 +184,17 @@ fn no_spool_deletes_a_line_before_a_database_has_it() {
         assert!(figures.events.get(event) > Some(&20), "{figures}");
     }
 }
+
+#[test]
+fn an_archive_restores_only_states_that_its_cluster_had() {
+    let batch = run_seeds(Subject::Archive, 1..201, 2, false);
+    if let Some(failed) = batch.failed.first() {
+        panic!("{:?}; replay: {}", failed.violation, Subject::Archive.replay(failed.seed));
+    }
+    let figures = &batch.figures;
+    for event in
+        ["restored", "not restorable", "gap", "damage found", "deletion", "uploads stopped"]
+    {
+        assert!(figures.events.get(event) > Some(&20), "{figures}");
+    }
+}

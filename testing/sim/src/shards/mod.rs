@@ -5,7 +5,6 @@
 //! The network inside a cluster loses messages only during a fault. The network to a cluster is unreliable: requests
 //! and responses are lost or delayed, so retries arrive twice and out of order.
 //!
-//! * `executor`: tasks and timers, on the shared scheduler.
 //! * `plan`: the parameters of a run.
 //! * `cluster`: one shard's machines, and its committed state.
 //! * `check`: the invariant checkers.
@@ -19,7 +18,6 @@
 //! * `run`: the phases of a run.
 //! * `growth`: counts messages and bytes.
 
-mod executor;
 mod plan;
 mod cluster;
 mod check;

@@ -17,9 +17,9 @@ use serde::Serialize;
 
 use super::check::{ChangeId, Checks, Executed, Stores, Verdict, require};
 use super::cluster::{Cluster, Committed, Condition, Followed};
-use super::executor::{Executor, Sleep};
 use super::plan::Plan;
 use crate::check::Violation;
+use crate::executor::{Executor, Sleep};
 use crate::figures::Figures;
 use crate::host::Host;
 use crate::rng::RngExt as _;

@@ -13,7 +13,7 @@ use quorate_protocol::time::{Millis, Moment};
 use crate::scheduler::{Scheduler, Slot};
 
 #[derive(Default)]
-pub(super) struct Executor {
+pub(crate) struct Executor {
     /// Each event is a timer, which wakes a task.
     scheduler: RefCell<Scheduler<Waker>>,
     tasks: RefCell<BTreeMap<u64, (LocalBoxFuture<'static, ()>, Waker)>>,
@@ -39,11 +39,11 @@ impl Wake for TaskWaker {
 }
 
 impl Executor {
-    pub(super) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Moment {
         self.scheduler.borrow().now()
     }
 
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let id = self.scheduler.borrow_mut().next_serial();
         let waker = Waker::from(Arc::new(TaskWaker(id, Arc::clone(&self.ready))));
         waker.wake_by_ref();
@@ -51,7 +51,7 @@ impl Executor {
     }
 
     /// Polls the task that was woken first. Does nothing if no task is ready.
-    pub(super) fn poll_next(&self) {
+    pub(crate) fn poll_next(&self) {
         let Some(id) = self.ready.queue().pop_front() else { return };
         let task = self.tasks.borrow_mut().remove(&id);
         if let Some((mut task, waker)) = task
@@ -61,11 +61,11 @@ impl Executor {
         }
     }
 
-    pub(super) fn has_ready_task(&self) -> bool {
+    pub(crate) fn has_ready_task(&self) -> bool {
         !self.ready.queue().is_empty()
     }
 
-    pub(super) fn next_timer(&self) -> Option<Moment> {
+    pub(crate) fn next_timer(&self) -> Option<Moment> {
         self.scheduler.borrow().next_at()
     }
 
@@ -73,34 +73,34 @@ impl Executor {
     ///
     /// # Panics
     /// Panics on deadlock: every task is waiting, and no timer is set.
-    pub(super) fn fire_timer(&self) {
+    pub(crate) fn fire_timer(&self) {
         let waker = self.scheduler.borrow_mut().pop().expect("a timer is set");
         waker.wake();
     }
 
     /// Advances the time. No timer must be due before `now`.
-    pub(super) fn advance_to(&self, now: Moment) {
+    pub(crate) fn advance_to(&self, now: Moment) {
         self.scheduler.borrow_mut().advance_to(now);
     }
 
     /// Drops all tasks, including those that are spawned while other tasks are dropped. Tasks hold references to the
     /// executor's owner, which would otherwise leak.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         while !self.tasks.borrow().is_empty() {
             drop(self.tasks.take());
         }
     }
 
-    pub(super) fn sleep_until(&self, until: Moment) -> Sleep<'_> {
+    pub(crate) fn sleep_until(&self, until: Moment) -> Sleep<'_> {
         Sleep { executor: self, timer: self.scheduler.borrow_mut().reserve(until) }
     }
 
-    pub(super) fn sleep(&self, time: Millis) -> Sleep<'_> {
+    pub(crate) fn sleep(&self, time: Millis) -> Sleep<'_> {
         self.sleep_until(self.now() + time)
     }
 
     /// Runs `work` until the deadline. If it has not finished by then, drops it and returns `None`.
-    pub(super) async fn until<T>(
+    pub(crate) async fn until<T>(
         &self,
         deadline: Moment,
         work: impl Future<Output = T>,
@@ -112,7 +112,7 @@ impl Executor {
     }
 }
 
-pub(super) struct Sleep<'a> {
+pub(crate) struct Sleep<'a> {
     executor: &'a Executor,
     timer: Slot,
 }
