@@ -7,7 +7,7 @@
 //! * [`cluster`]: servers and nodes that are killed, paused, damaged and attacked under load.
 //! * [`network`]: clusters in network namespaces, with partitions and failing disks.
 //! * [`program`]: the command line, the gateways and the documents.
-//! * [`mqtt`], [`sites`], [`shards`], [`ledger`]: the layers.
+//! * [`archive`], [`mqtt`], [`sites`], [`shards`], [`ledger`]: the layers.
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 #![allow(clippy::print_stderr, reason = "the tests print measurements and logs")]
@@ -17,6 +17,7 @@ mod source;
 mod cluster;
 mod network;
 mod program;
+mod archive;
 mod mqtt;
 mod sites;
 mod shards;

@@ -15,6 +15,8 @@ use crate::wait::wait_until;
 /// All processes are killed when it is dropped.
 pub struct Fleet {
     pub addresses: Vec<String>,
+    /// Environment variables for the machines and the commands.
+    pub env: Vec<(&'static str, String)>,
     machines: Vec<Daemon>,
     /// The last field, so that it is dropped after the processes.
     dir: tempfile::TempDir,
@@ -26,7 +28,7 @@ impl Fleet {
         let dir = tempfile::tempdir().unwrap();
         let addresses = (0..machines).map(|_| free_address()).collect();
         let logs = (0..machines).map(|machine| dir.path().join(format!("log-{machine}")));
-        Self { addresses, machines: logs.map(Daemon::new).collect(), dir }
+        Self { addresses, env: Vec::new(), machines: logs.map(Daemon::new).collect(), dir }
     }
 
     /// Starts a cluster in which every machine votes in the registry and is a member.
@@ -46,7 +48,7 @@ impl Fleet {
         let args =
             ["serve", "--cluster", &list, "--listen", &self.addresses[machine], "--data", &data];
         let mut serve = quorate(self.dir(), &[&args, more].concat());
-        self.machines[machine].start(&mut serve);
+        self.machines[machine].start(serve.envs(self.env.clone()));
     }
 
     /// Starts a machine with a custom command line.
@@ -96,7 +98,7 @@ impl Fleet {
     /// A command that knows the addresses of all machines.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = quorate(self.dir(), args);
-        command.env("QUORATE_SERVER", self.addresses.join(","));
+        command.env("QUORATE_SERVER", self.addresses.join(",")).envs(self.env.clone());
         command
     }
 

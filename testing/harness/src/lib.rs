@@ -15,7 +15,7 @@
 //! Other helpers:
 //!
 //! * [`ask`], [`mqtt_client`]: low-level clients. [`linear`]: a linearizability checker.
-//! * [`postgres`], [`browser`], [`SmallDisk`]: external tools. A test fails if its tool is missing.
+//! * [`postgres`], [`s3`], [`browser`], [`SmallDisk`]: external tools. A test fails if its tool is missing.
 //! * [`attacks`]: a machine with TLS and users. [`traces`]: checks of exported traces and of the trace page.
 //!
 //! The crate does not build `quorate`. `.ci/test` does that, and [`program()`] finds the result.
@@ -47,6 +47,7 @@ mod metrics;
 pub mod mqtt_client;
 mod outside;
 pub mod postgres;
+pub mod s3;
 mod small_disk;
 pub mod traces;
 mod unchanged;
