@@ -12,10 +12,12 @@
 #   mqtt             the address for MQTT clients, such as 0.0.0.0:8883
 #   public_address   the address of this machine for clients outside the machines' network
 #   zone             the zone of this machine
+#   archive          the address of an archive, such as s3://bucket/prod: see docs/guides/archive.md
+#   archive_env      one variable that it needs, such as AWS_REGION=eu-central-1. Credentials come from the instance's role
 #   data_disk        a disk for the data, by a stable name in /dev/disk/. It is formatted if it is blank
 #
 # This file contains no private key, because every process on a machine can read its user data. Quorate therefore starts
-# only after deploy/install-certificate has installed the certificate.
+# only after deploy/install-certificate has installed the certificate, and the archive's key.
 #
 # Open the ports 4747 and 4748 to the machines and the clients, and to nobody else.
 write_files:
@@ -30,6 +32,8 @@ write_files:
       QUORATE_MQTT=${mqtt}
       QUORATE_ADVERTISE_CLIENTS=${public_address}
       QUORATE_ZONE=${zone}
+      QUORATE_ARCHIVE=${archive}
+      ${archive_env}
   - path: /usr/local/sbin/quorate-first-boot
     permissions: "0755"
     content: |

@@ -53,6 +53,22 @@ variable "http_port" {
   default     = null
 }
 
+variable "archive" {
+  description = "The address of an archive in an existing bucket, such as s3://bucket/prod: see docs/guides/archive.md."
+  type        = string
+  default     = ""
+  validation {
+    condition     = can(regex("^((s3|gs|az)://[^/]+/.*[^/])?$", var.archive))
+    error_message = "Use an address such as s3://bucket/prod, with a path and without a slash at its end."
+  }
+}
+
+variable "archive_env" {
+  description = "One variable that the archive needs, such as AZURE_STORAGE_ACCOUNT_NAME=name. It must not be a secret."
+  type        = string
+  default     = ""
+}
+
 variable "ssh_key" {
   description = "The public key for logging in by SSH."
   type        = string
@@ -69,6 +85,8 @@ locals {
     http           = var.http_port == null ? "127.0.0.1:4780" : "0.0.0.0:${var.http_port}"
     etcd           = var.etcd_port == null ? "" : "0.0.0.0:${var.etcd_port}"
     mqtt           = var.mqtt_port == null ? "" : "0.0.0.0:${var.mqtt_port}"
+    archive        = var.archive
+    archive_env    = var.archive_env
   }
 }
 
@@ -81,7 +99,8 @@ output "next" {
   value = join("\n", concat(
     ["quorate certs init", "quorate certs issue --client root"],
     ["quorate certs issue ${join(" ", local.public_addresses)}"],
-    [for at in local.public_addresses : "../../install-certificate quorate-certs/${at} ${local.ssh_user}@${at}"],
+    var.archive == "" ? [] : ["test -e archive.key || (umask 077; openssl rand -hex 32 >archive.key)    # keep a copy elsewhere"],
+    [for at in local.public_addresses : "../../install-certificate quorate-certs/${at} ${local.ssh_user}@${at}${var.archive == "" ? "" : " archive.key"}"],
     ["quorate status --server ${join(",", local.public_addresses)} --tls quorate-certs/root"],
   ))
 }

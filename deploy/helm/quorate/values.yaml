@@ -64,6 +64,15 @@ serviceMonitor:
   enabled: false
   labels: {}
 
+# Continuous backup: see docs/guides/archive.md. Set AWS_REGION, and any credentials, in `env`.
+archive:
+  # An address such as s3://bucket/prod.
+  url: ""
+  # A Secret with archive.key, or `none` for an archive without encryption.
+  keySecretName: ""
+  # A service account whose role may use the bucket.
+  serviceAccountName: ""
+
 backup:
   enabled: false
   schedule: "0 * * * *"

@@ -31,6 +31,8 @@ locals {
   # One subnet for each machine, not for each zone: the addresses then do not depend on the number of zones.
   subnets   = [for at in range(var.machines) : "10.47.${at}.0/24"]
   addresses = [for subnet in local.subnets : cidrhost(subnet, 10)]
+  # Has one element if there is an archive in S3.
+  archive = regexall("^s3://(?P<bucket>[^/]+)/(?P<path>.+)$", var.archive)
 }
 
 data "aws_ami" "debian" {
@@ -146,11 +148,49 @@ resource "aws_ebs_volume" "data" {
   }
 }
 
+# The role may use only the archive's path.
+resource "aws_iam_role" "archive" {
+  count       = length(local.archive)
+  name_prefix = "quorate-archive-"
+  assume_role_policy = jsonencode({
+    Version   = "2012-10-17"
+    Statement = [{ Effect = "Allow", Action = "sts:AssumeRole", Principal = { Service = "ec2.amazonaws.com" } }]
+  })
+}
+
+resource "aws_iam_role_policy" "archive" {
+  count = length(local.archive)
+  role  = aws_iam_role.archive[0].id
+  policy = jsonencode({
+    Version = "2012-10-17"
+    Statement = [
+      {
+        Effect    = "Allow"
+        Action    = "s3:ListBucket"
+        Resource  = "arn:aws:s3:::${local.archive[0].bucket}"
+        Condition = { StringLike = { "s3:prefix" = "${local.archive[0].path}/*" } }
+      },
+      {
+        Effect   = "Allow"
+        Action   = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"]
+        Resource = "arn:aws:s3:::${local.archive[0].bucket}/${local.archive[0].path}/*"
+      },
+    ]
+  })
+}
+
+resource "aws_iam_instance_profile" "archive" {
+  count       = length(local.archive)
+  name_prefix = "quorate-archive-"
+  role        = aws_iam_role.archive[0].name
+}
+
 resource "aws_instance" "machine" {
-  count         = var.machines
-  ami           = data.aws_ami.debian.id
-  instance_type = var.size
-  key_name      = aws_key_pair.quorate.key_name
+  count                = var.machines
+  ami                  = data.aws_ami.debian.id
+  instance_type        = var.size
+  key_name             = aws_key_pair.quorate.key_name
+  iam_instance_profile = one(aws_iam_instance_profile.archive[*].name)
   network_interface {
     device_index         = 0
     network_interface_id = aws_network_interface.machine[count.index].id
@@ -158,6 +198,7 @@ resource "aws_instance" "machine" {
   user_data = templatefile(local.cloud_init, merge(local.shared, {
     public_address = aws_eip.machine[count.index].public_ip
     zone           = aws_subnet.quorate[count.index].availability_zone
+    archive_env    = coalesce(var.archive_env, "AWS_REGION=${var.region}")
     data_disk      = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data[count.index].id, "-", "")}"
   }))
   root_block_device {

@@ -1,6 +1,11 @@
 {{- $name := include "quorate.name" . }}
 {{- $tls := include "quorate.tlsSecret" . }}
 {{- $scheme := $tls | empty | ternary "HTTP" "HTTPS" }}
+{{- $archiveKey := "" }}
+{{- if .Values.archive.url }}
+{{- $archiveKey = required "archive.url needs archive.keySecretName" .Values.archive.keySecretName }}
+{{- end }}
+{{- $hasArchiveKey := not (has $archiveKey (list "" "none")) }}
 {{- $before := dig "spec" "replicas" 0 (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
 {{- if and (gt (int $before) (int .Values.replicas)) (not .Values.machinesRemoved) }}
 {{- fail "reducing replicas can cause an outage; first run `quorate machine remove` for the last pods, and then set machinesRemoved=true" }}
@@ -24,6 +29,9 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
+      {{- with .Values.archive.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
@@ -63,6 +71,10 @@ spec:
             {{- else }}
             - { name: QUORATE_INSECURE, value: "true" }
             {{- end }}
+            {{- with .Values.archive.url }}
+            - { name: QUORATE_ARCHIVE, value: {{ quote . }} }
+            - { name: QUORATE_ARCHIVE_KEY, value: {{ $hasArchiveKey | ternary "/archive/archive.key" "none" }} }
+            {{- end }}
             {{- range .Values.env }}
             - {{ toJson . }}
             {{- end }}
@@ -92,9 +104,17 @@ spec:
             - { name: data, mountPath: /data }
             {{- if $tls }}
             - { name: tls, mountPath: /tls, readOnly: true }
-      volumes:
-        - {{- include "quorate.tlsVolume" . | nindent 10 }}
             {{- end }}
+            {{- if $hasArchiveKey }}
+            - { name: archive, mountPath: /archive, readOnly: true }
+            {{- end }}
+      volumes:
+        {{- if $tls }}
+        - {{- include "quorate.tlsVolume" . | nindent 10 }}
+        {{- end }}
+        {{- if $hasArchiveKey }}
+        - { name: archive, secret: { secretName: {{ quote $archiveKey }}, defaultMode: 0440 } }
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
