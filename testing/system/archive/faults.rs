@@ -82,7 +82,7 @@ fn no_damaged_object_gives_a_wrong_state() {
             &|| {
                 [(second, &three), (third, &two)]
                     .iter()
-                    .for_each(|(to, it)| fs::write(to, it).unwrap())
+                    .for_each(|(to, it)| fs::write(to, it).unwrap());
             },
             3,
             "another name",

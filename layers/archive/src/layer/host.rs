@@ -32,7 +32,7 @@ pub(super) struct OwnMachine<'a> {
     pub(super) flush: &'a Notify,
 }
 
-fn failed(why: impl ToString) -> Error {
+fn failed(why: impl std::fmt::Display) -> Error {
     Error::Node(why.to_string())
 }
 

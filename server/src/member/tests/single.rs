@@ -41,7 +41,7 @@ pub(super) fn leaderless(peer: u32) -> PeerStatus {
         is_registry_member: true,
         step: KNOWN,
         has_node: false,
-        has_retired_data: false,
+        may_have_data: false,
     }
 }
 
