@@ -80,13 +80,16 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
 
     assert_frozen_metrics(&scrape(&http), "mqtt");
 
-    // Every metric that the alerts and the dashboard panels use must exist.
+    // Every metric that the alerts and the dashboard panels use must exist. This machine has no certificate and no
+    // archive. The archive's tests check its metric.
     let text = scrape(&http);
     let alerts = include_str!("../../../deploy/prometheus/alerts.yaml");
     let panels = include_str!("../../../deploy/grafana/dashboard.json");
     for file in [alerts, panels] {
         let words = file.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-        for name in words.filter(|it| it.starts_with("quorate_") && !it.contains("certificate")) {
+        let is_absent =
+            |it: &str| it.contains("certificate") || it == "quorate_archive_lag_seconds";
+        for name in words.filter(|it| it.starts_with("quorate_") && !is_absent(it)) {
             assert!(
                 text.contains(&format!("# TYPE {} ", name.trim_end_matches("_bucket"))),
                 "{name}"
