@@ -123,7 +123,8 @@ pub struct ArchiveStatus {
     pub address: String,
     /// Tells the machine's key from other keys. Zero without encryption, and `None` if the key cannot be read.
     pub key_id: Option<u32>,
-    /// The archive may lack the writes of this last period. `None` unless the machine is the one that uploads.
+    /// The archive may lack the writes of this last period. `None` unless this machine uploads, and has reached
+    /// the archive since it became the coordinator.
     pub lag: Option<Millis>,
 }
 
