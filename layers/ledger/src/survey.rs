@@ -7,10 +7,9 @@ use futures::future::join_all;
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::ids::Revision;
 
-use crate::caller::{CallError, LedgerSession};
+use crate::caller::LedgerSession;
 use crate::format::{
-    Ask, Claim, Denial, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat,
-    Status,
+    Ask, Claim, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat, Status,
 };
 
 /// The number of keys that the survey reads from every machine in order to compare the answers.
@@ -54,8 +53,6 @@ pub struct SurveyedMachine {
 pub enum NoStatus {
     #[error("{0}")]
     Unreachable(String),
-    #[error("{0}")]
-    Denied(Denial),
     #[error("it responds, but does not return its status")]
     OtherReply,
 }
@@ -63,16 +60,6 @@ pub enum NoStatus {
 impl LedgerSurvey {
     pub fn statuses(&self) -> impl Iterator<Item = (&SurveyedMachine, &Status)> {
         self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
-    }
-
-    /// Fails if the machines do not let this client read the ledger.
-    pub fn check_access(&self) -> Result<(), CallError> {
-        let denial = NoStatus::Denied(Denial::NotReader);
-        let denying = self.machines.iter().filter(|it| it.status.as_ref().err() == Some(&denial));
-        match denying.count() >= self.file.weak_quorum() {
-            true => Err(CallError::Denied(Denial::NotReader)),
-            false => Ok(()),
-        }
     }
 
     /// Returns the highest value that `f + 1` machines have reached. At least one of those machines is honest.
@@ -136,7 +123,6 @@ impl LedgerSurvey {
         let ask = async |(seat, member): (Seat, &Member)| {
             let status = match links.call(member, Ask::Status).await {
                 Ok(Reply::Status(status)) => Ok(*status),
-                Ok(Reply::Denied(why)) => Err(NoStatus::Denied(why)),
                 Ok(_) => Err(NoStatus::OtherReply),
                 Err(why) => Err(NoStatus::Unreachable(why)),
             };

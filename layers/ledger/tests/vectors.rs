@@ -15,9 +15,8 @@ use quorate_ledger::core::{Config, Machine, ROUND_TIMEOUT, Recovered, Voted};
 use quorate_ledger::format::{
     Action, AdminAction, Administrators, Ask, BLOCKS_AT_ONCE_MAX, BadReceipt, Block, Body,
     Certificate, Claim, Decided, Failure, FileError, Height, LedgerFile, Member, Motion, Outcome,
-    Outcomes, PublicKey, Readers, Receipt, Refusal, Reply, Request, Seat, SecretKey, Setup,
-    Signature, SignedMotion, Statement, Vote, VoteKind, WriterPermissions, encode,
-    use_toy_signatures,
+    Outcomes, PublicKey, Receipt, Refusal, Reply, Request, Seat, SecretKey, Setup, Signature,
+    SignedMotion, Statement, Vote, VoteKind, WriterPermissions, encode, use_toy_signatures,
 };
 use quorate_ledger::state::{BlockError, Eligibility, Limits, State};
 use quorate_ledger::survey::Machines;
@@ -46,7 +45,7 @@ fn administrators(threshold: u8, numbers: &[u8]) -> Administrators {
 fn found(name: &str, machines: &[u8]) -> Result<LedgerFile, FileError> {
     let machines = machines.iter().copied().map(member).collect();
     let administrators = administrators(2, &ADMINISTRATORS);
-    LedgerFile::found(name, Setup { machines, administrators, readers: Readers::Anybody })
+    LedgerFile::found(name, Setup { machines, administrators })
 }
 
 fn first_file() -> LedgerFile {
@@ -137,7 +136,6 @@ fn history() -> (Vec<Decided>, Receipt) {
         allow(key(ALICE).public(), "a/", 1 << 20),
         AdminAction::Revoke(key(20).public()),
         AdminAction::Replace { seat: Seat(2), member: member(5) },
-        AdminAction::SetReaders(Readers::Listed),
         AdminAction::SetAdministrators(administrators(2, &[7, 8])),
         AdminAction::Cancel,
     ];
@@ -159,10 +157,10 @@ fn history() -> (Vec<Decided>, Receipt) {
     let sign = |(seat, number)| (seat, Statement::TreeHead(head).sign(file.id(), &key(number)));
     let mut signatures: Vec<_> = signers(&state).map(sign).collect();
     signatures.sort();
-    let request = blocks[7].block.requests()[0].clone();
+    let request = blocks[6].block.requests()[0].clone();
     let outcomes = applied.answers[0].1.clone();
     let proof = applied.growth.prove(index);
-    (blocks, Receipt { file, height: Height(8), request, outcomes, index, proof, head, signatures })
+    (blocks, Receipt { file, height: Height(7), request, outcomes, index, proof, head, signatures })
 }
 
 /// Asserts that `made` equals the stored test vector, and returns the vector.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_ledger::format::{
-    Action, AdminAction, Administrators, Block, Body, LedgerFile, Member, Motion, Readers, Request,
+    Action, AdminAction, Administrators, Block, Body, LedgerFile, Member, Motion, Request,
     SecretKey, Setup, SignedMotion, WriterPermissions, encode,
 };
 use quorate_ledger::state::{Limits, State};
@@ -28,7 +28,6 @@ pub fn file() -> LedgerFile {
     let setup = Setup {
         machines: (1..=4).map(member).collect(),
         administrators: Administrators::only(key(ADMINISTRATOR).public()),
-        readers: Readers::Anybody,
     };
     LedgerFile::found("fuzz", setup).expect("it is valid")
 }

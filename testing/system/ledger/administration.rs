@@ -1,4 +1,4 @@
-//! Administration by three of four keys, and the list of readers.
+//! Administration by three of four keys.
 
 use std::fs;
 
@@ -73,33 +73,17 @@ fn three_of_four_administrators_allow_a_writer_and_replace_one_of_themselves() {
 }
 
 #[test]
-fn only_listed_keys_read_a_private_ledger_and_receipts_are_renewed_after_replacements() {
+fn receipts_are_renewed_after_replacements() {
     let mut parties = start();
     let by = ["administrator", "b", "c"];
     pass(&parties, &format!("allow {} a/", keygen(&parties, "writer")), by);
-    pass(&parties, &format!("allow {} --name reader", keygen(&parties, "reader")), by);
     parties.kill(4);
     parties.ok("write a/1 secret --receipt receipt");
     parties.serve(4, &[]);
-    pass(&parties, "readers listed", by);
-    parties.wait_for_block(4);
-    let watch = "watch a/1 --identity reader.key --after 1 --limit 2";
-    let watch = parties.command(watch).spawn().unwrap();
-    assert_eq!(parties.ok("read a/1 --identity reader.key"), "secret\n");
-    pass(&parties, "revoke reader", by);
-    parties.ok("write a/1 newer");
-    let watched = watch.wait_with_output().unwrap();
-    assert!(
-        watched.status.code() == Some(3) && !watched.stdout.ends_with(b"newer\n"),
-        "{watched:?}"
-    );
-    for line in ["read a/1", "list", "history a/1", "audit", "status", "update", "renew receipt"] {
-        parties.exits(3, &format!("{line} --identity reader.key"), "only listed keys may read");
-    }
+    parties.wait_until_well();
 
     for (seat, number) in [(1, 5), (2, 6)] {
         let member = parties.keygen(number);
-        pass(&parties, &format!("allow {}", member.split('@').next().unwrap()), by);
         parties.serve(number, &[]);
         parties.wait_until_following(number);
         pass(&parties, &format!("replace {seat} {member}"), by);
@@ -110,4 +94,16 @@ fn only_listed_keys_read_a_private_ledger_and_receipts_are_renewed_after_replace
     parties.exits(0, "renew receipt", "is now signed by n1, n2, n3, n4");
     parties.exits(0, "verify receipt --expect a/1=secret", "valid");
     parties.exits(0, "audit --receipt receipt", "are valid");
+}
+
+#[test]
+fn a_failed_motion_fails_again() {
+    let parties = Parties::start();
+    let writer = keygen(&parties, "writer");
+    parties.ok(&format!(
+        "administrators {writer} --threshold 1 --out motion --identity administrator.key"
+    ));
+    for words in ["", "this motion has failed"] {
+        parties.exits(3, "submit motion --identity administrator.key", words);
+    }
 }

@@ -129,7 +129,6 @@ fn the_commands_on_keys_work_as_at_a_cluster() {
     let expiring = parties.command("txn").arg("write k v --ttl 5s").output().unwrap();
     assert_refused(&expiring, 3, "trusts no machine's clock");
     parties.exits(2, "read a/3 --server 127.0.0.1:1", "--server");
-    parties.exits(0, "bench --duration 200ms --warmup 0 --clients 2 --batch 5", "write");
     parties.ok("export keys.jsonl");
     parties.exits(3, "import keys.jsonl", "--merge");
     parties.ok("delete --all");

@@ -87,6 +87,43 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
     let replace = format!("replace 2 {} --force", parties.keygen(5));
     parties.ok(&replace);
     parties.exits(0, "audit", "are valid");
+    for number in [1, 3, 4] {
+        wait_until("the alert ends", || {
+            parties.http(number, "/metrics").contains("proven_liars 0")
+        });
+    }
+}
+
+#[test]
+fn a_replacement_needs_a_quorum_without_the_new_machine_and_a_waiting_ledger_says_so() {
+    let mut parties = Parties::start();
+    let replace = format!("replace 3 {}", parties.keygen(5));
+    parties.serve(5, &[]);
+    parties.wait_until_following(5);
+    parties.kill(4);
+    parties.exits(3, &replace, "3 machines besides n3 must be healthy");
+    parties.kill(5);
+    parties.exits(4, &format!("{replace} --force --timeout 5s"), "see `quorate ledger status`");
+    for number in 1..=3 {
+        wait_until("it says so", || {
+            parties.http(number, "/readyz").contains("waits for a replacement")
+        });
+    }
+    parties.exits(5, "status", &parties.address(5));
+    parties.serve(4, &[]);
+    parties.ok("write a 1");
+}
+
+#[test]
+fn after_two_lost_disks_the_keys_move_to_a_new_ledger() {
+    let mut old = Parties::start();
+    old.ok("write a 1");
+    old.wait_for_block(2);
+    (1..=2).for_each(|number| old.kill(number));
+    old.ok("export keys.jsonl --level weak");
+    let new = Parties::start();
+    new.ok(&format!("import {}", old.dir().join("keys.jsonl").display()));
+    assert_eq!(new.ok("read a"), "1\n");
 }
 
 #[test]
@@ -110,7 +147,6 @@ fn a_machine_is_replaced_under_load() {
 
     parties.ok("write late 1 --receipt late --ledger old.json");
     parties.exits(0, "verify late --ledger old.json", "refers to a newer ledger file");
-    parties.ok("renew early");
     parties.exits(0, "verify early", "valid");
     parties.exits(0, "update --ledger old.json", "to version 2");
     parties.exits(0, "audit --receipt early --receipt late", "are valid");

@@ -10,8 +10,8 @@ use futures::future::join_all;
 use futures::{SinkExt as _, StreamExt as _};
 use quorate_ledger::format::{
     AdminAction, Administrators, Amendments, Ask, Block, Body, Certificate, Decided, Gossip,
-    Height, Member, Message, Motion, Proposal, Readers, Reply, Request, Seat, Signature,
-    SignedMotion, Vote, VoteKind,
+    Height, Member, Message, Motion, Proposal, Reply, Request, Seat, Signature, SignedMotion, Vote,
+    VoteKind,
 };
 use quorate_ledger::state::{Limits, State};
 use quorate_ledger::{Ledger, LedgerFile, SecretKey};
@@ -136,7 +136,7 @@ fn foreign_amendments(real: &LedgerFile) -> Amendments {
     setup.administrators = Administrators::only(key.public());
     let mut file = LedgerFile::found("foreign", setup).unwrap();
     for _ in 0..256 {
-        let action = AdminAction::SetReaders(Readers::Anybody);
+        let action = AdminAction::SetAdministrators(Administrators::only(key.public()));
         let motion = Motion { file: file.digest(), after: file.digest(), action };
         let signed = SignedMotion::new(motion).approved_by(file.id(), &key);
         file = file.with(signed).unwrap();

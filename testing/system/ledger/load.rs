@@ -115,3 +115,13 @@ async fn watch(client: Ledger, counter: &Counter) {
         }
     }
 }
+
+/// Writes with sixteen clients at once, so that the blocks have several requests.
+pub(crate) fn crowd(ledger: &Ledger, rounds: usize) {
+    let client = async |_| {
+        for _ in 0..rounds {
+            ledger.write("crowd", "v", STRONG).await.unwrap();
+        }
+    };
+    block_on(futures::future::join_all((0..16).map(client)));
+}

@@ -142,7 +142,7 @@ impl Parties {
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = quorate(self.dir(), &["ledger"]);
         command.args(line.split(' '));
-        let administrative = ["allow", "revoke", "replace", "readers", "cancel", "status", "audit"];
+        let administrative = ["allow", "revoke", "replace", "cancel", "status", "audit"];
         let is_administrative = administrative.iter().any(|word| line.starts_with(word));
         let key = if is_administrative { "administrator.key" } else { "writer.key" };
         command.env("QUORATE_LEDGER", "ledger.json").env("QUORATE_IDENTITY", key);

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_harness::{stderr, stdout, wait_until};
+use quorate_ledger::format::{Hash, Receipt, Seat, SecretKey, Statement, TreeHead, leaf};
 
+use super::load::crowd;
 use super::parties::{Parties, copy_dir};
 
 /// The location of Go libraries on Debian.
@@ -78,14 +80,19 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
     };
 
     // Run under load, so that the receipts cover different positions within their blocks.
-    let mut bench = parties.command("bench --duration 3s --warmup 0 --clients 8").spawn().unwrap();
+    let ledger = parties.ledger();
+    let load = std::thread::spawn(move || crowd(&ledger, 40));
     for number in 0..20 {
         parties.ok(&format!("write a {number} --receipt receipt"));
-        assert!(stdout(&check()).ends_with("with 3 signatures\n"), "{}", stderr(&check()));
+        assert!(stdout(&check()).ends_with("with 4 signatures\n"), "{}", stderr(&check()));
     }
-    bench.wait().unwrap();
+    load.join().unwrap();
     let path = parties.dir().join("receipt");
     let text = fs::read_to_string(&path).unwrap();
+    // Without the fourth signature, each of the others is needed.
+    let text = text[..text.rfind('\u{2014}').unwrap()].to_owned();
+    fs::write(&path, &text).unwrap();
+    assert!(check().status.success());
     for field in [
         "\nblock ",
         "\nrequest ",
@@ -171,9 +178,21 @@ fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
         parties.serve(number, &[]);
     }
     (0..3).for_each(|_| drop(parties.ok("write a two")));
+    // A new machine follows the branch that it receives first, so it starts before n4 returns.
+    let replace = format!("replace 1 {} --force", parties.keygen(5));
+    parties.serve(5, &[]);
+    wait_until("it follows", || parties.http(5, "/metrics").contains("quorate_ledger_height 4\n"));
     parties.serve(4, &[]);
     wait_until("n4 says so", || parties.status()["machines"][3]["state"] == "forked");
     parties.exits(3, "audit", "the ledger has forked");
+
+    // The replacement takes the proof away.
+    parties.ok(&replace);
+    parties.exits(3, "audit", "an earlier audit has proved");
+    parties.exits(3, "log", "an earlier audit has proved");
+    parties.exits(7, "audit --audit-state new", "reports that the ledger has forked");
+    parties.kill(2);
+    parties.exits(3, "audit", "an earlier audit has proved");
 }
 
 #[test]
@@ -181,7 +200,7 @@ fn the_audit_notices_a_rewritten_past_of_the_same_height_with_fewer_requests() {
     let mut parties = Parties::start();
     parties.wait_for_block(1);
     parties.restart_all(copy_dir);
-    parties.ok("bench --duration 500ms --warmup 0 --clients 16");
+    crowd(&parties.ledger(), 4);
     parties.ok("write owner alice --receipt lost");
     let report: serde_json::Value = serde_json::from_str(&parties.ok("audit --json")).unwrap();
     let blocks = report["blocks"].as_u64().unwrap();
@@ -192,6 +211,7 @@ fn the_audit_notices_a_rewritten_past_of_the_same_height_with_fewer_requests() {
     parties.wait_for_block(blocks);
     parties.exits(3, "audit", "broken");
     parties.exits(3, "audit --audit-state new --receipt lost", "does not contain the receipt");
+    parties.exits(3, "audit --audit-state new", "an earlier audit has proved");
     parties.exits(3, "renew lost", "does not contain this receipt");
 }
 
@@ -217,4 +237,30 @@ fn the_log_has_every_change_and_every_motion_that_the_audit_has_verified() {
     fs::remove_file(parties.dir().join("ledger.json.audit.log")).unwrap();
     parties.exits(0, "audit", "checked the whole ledger");
     assert_eq!(fields("log --prefix a/").last().unwrap(), "6 5 write a/1 unverified");
+}
+
+#[test]
+fn a_liar_with_a_retired_key_causes_no_permanent_alarm() {
+    let mut parties = Parties::start();
+    parties.ok("write a 1 --receipt forged");
+    let replace = format!("replace 3 {} --force", parties.keygen(5));
+    parties.serve(5, &[]);
+    parties.kill(4);
+    parties.ok(&replace);
+    // The liar n1 and the key of n3 have misled n4, which has missed the replacement.
+    let path = parties.dir().join("forged");
+    let real = Receipt::verify(&fs::read_to_string(&path).unwrap()).unwrap();
+    let only = leaf(real.height, real.request.id(), &real.outcomes);
+    let head = TreeHead { size: 1, root: Hash::of(&[&[0], &only]) };
+    let signatures = [1, 3, 4].map(|number| {
+        let key =
+            SecretKey::from_text(&fs::read_to_string(parties.data(number).join("key")).unwrap())
+                .unwrap();
+        (Seat(number), Statement::TreeHead(head).sign(real.file.id(), &key))
+    });
+    let forged =
+        Receipt { head, index: 0, proof: Vec::new(), signatures: signatures.into(), ..real };
+    fs::write(path, forged.to_text()).unwrap();
+    parties.exits(3, "audit --receipt forged", "");
+    parties.ok("audit");
 }

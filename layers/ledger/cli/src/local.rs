@@ -16,7 +16,7 @@ use quorate_cli_common::local::LEDGER_FILE;
 use quorate_cli_common::local::process::Process;
 use quorate_cli_common::local::runtime::RuntimeFile;
 use quorate_cli_common::output::print_message;
-use quorate_ledger::format::{Administrators, Member, Readers, Seat, Setup};
+use quorate_ledger::format::{Administrators, Member, Seat, Setup};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{LedgerFile, SecretKey};
 use quorate_local::cluster::Cluster;
@@ -50,7 +50,7 @@ pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
     }
     let administrator = SecretKey::generate();
     let administrators = Administrators::only(administrator.public());
-    let setup = Setup { machines: founders, administrators, readers: Readers::Anybody };
+    let setup = Setup { machines: founders, administrators };
     let file = LedgerFile::found("local", setup).map_err(Failure::usage)?;
     NewFile::secret(&dir.join(LOCAL_ADMINISTRATOR))?.save(administrator.to_text())?;
     NewFile::secret(&dir.join(LOCAL_WRITER))?.save(SecretKey::generate().to_text())?;

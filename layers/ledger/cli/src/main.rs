@@ -6,7 +6,6 @@
 //! The modules are:
 //! * `args`: the command line.
 //! * `data`: the commands that read and write keys.
-//! * `bench`: the benchmark.
 //! * `admin`: keys, writers, replacements, receipts, the audit and the status.
 //! * `serve`: runs one machine.
 //! * `up`, `local`: run a whole ledger on this machine.
@@ -18,7 +17,6 @@
 
 mod args;
 mod data;
-mod bench;
 mod admin;
 mod serve;
 mod up;
@@ -61,6 +59,5 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Data(command) => block_on(data::run(command)),
         Command::Status(args) => block_on(admin::status::status(&args)),
         Command::Admin(command) => block_on(admin::run(command)),
-        Command::Bench(args) => block_on(bench::bench(&args)),
     }
 }

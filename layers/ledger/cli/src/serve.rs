@@ -64,8 +64,7 @@ fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failu
         (Some(given), _) => Ok(with_port(given, port)),
         (None, Some(Member { address, .. })) if is_loopback(address) => Ok(address.clone()),
         _ => Err(Failure::usage(
-            "specify where to listen, such as --listen 0.0.0.0; unless the ledger lists its \
-             readers, anybody who can reach the port can read all keys",
+            "specify where to listen, such as --listen 0.0.0.0; anybody who can reach the port can read all keys",
         )),
     }
 }
@@ -74,11 +73,14 @@ fn gauges(Report { status, failed_rounds, replays }: &Report, quorum: usize) -> 
     let waits = match status {
         None => Some("the machine is replaying its blocks"),
         Some(status) if status.has_seen_fork => Some("the ledger has forked"),
+        Some(status) if status.incoming.is_some() => {
+            Some("the ledger waits for a replacement to be confirmed; see `quorate ledger status`")
+        }
         Some(status) if status.round.is_none() => {
             Some("the machine is not a voting member, or has lost blocks and is fetching them")
         }
         Some(status) if status.is_behind => Some("the machine is catching up"),
-        Some(status) if usize::from(status.hears) + 1 < quorum => {
+        Some(status) if status.hears.len() + 1 < quorum => {
             Some("the machine is connected to too few others to decide a block")
         }
         Some(status) if status.is_stalled => {
@@ -121,7 +123,7 @@ fn gauges(Report { status, failed_rounds, replays }: &Report, quorum: usize) -> 
             (
                 "machines_heard",
                 "Number of other machines that this machine is connected to.",
-                status.hears.into(),
+                status.hears.len() as u64,
             ),
             (
                 "file_number",
@@ -130,7 +132,7 @@ fn gauges(Report { status, failed_rounds, replays }: &Report, quorum: usize) -> 
             ),
             (
                 "proven_liars",
-                "Number of machine keys with proof of misbehavior.",
+                "Number of current machines with proof of misbehavior.",
                 status.evidence.len() as u64,
             ),
         ]);

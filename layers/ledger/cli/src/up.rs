@@ -133,8 +133,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     let ledger = Ledger::new(file, Some(administrator.clone()));
     let honest = cluster.runtime.nodes.len().saturating_sub(cluster.runtime.lies.len());
     let deadline = Instant::now() + SERVE_TIMEOUT;
-    let is_ready =
-        |(_, status): &(&SurveyedMachine, &Status)| usize::from(status.hears) + 1 >= honest;
+    let is_ready = |(_, status): &(&SurveyedMachine, &Status)| status.hears.len() + 1 >= honest;
     while ledger.survey(ASK_TIMEOUT).await.statuses().filter(is_ready).count() < honest {
         if Instant::now() >= deadline {
             return Err(Failure::unavailable(format!(

@@ -75,6 +75,8 @@ pub enum Finding {
     /// machines lie.
     BothHistories(PublicKey),
     Evidence(Box<Evidence>),
+    /// A machine says that the ledger has forked, but the audit has found no proof.
+    ReportsFork(PublicKey),
     /// The blocks do not contain the receipt for this block.
     LacksReceipt(Height),
     /// `2f + 1` machines have decided an invalid block.
@@ -91,6 +93,20 @@ impl Finding {
             self,
             Self::BrokenBlock(..) | Self::Fork | Self::RolledBack(_) | Self::LacksReceipt(_)
         )
+    }
+
+    /// Returns whether signatures show that more than `f` machines have failed. `receipts` are those of the audit.
+    #[must_use]
+    pub fn is_permanent(&self, receipts: &[Receipt], file: &LedgerFile) -> bool {
+        let is_strong =
+            |it: &Receipt| it.signatures.len() >= file.strong_quorum() && it.stands_alone(file);
+        match self {
+            Self::BrokenBlock(..) | Self::Fork => true,
+            Self::LacksReceipt(height) => {
+                receipts.iter().filter(|it| it.height == *height).all(is_strong)
+            }
+            _ => false,
+        }
     }
 
     /// Returns the machine that this finding blames, if any.
@@ -121,7 +137,6 @@ pub async fn run(
     let known =
         earlier.as_ref().map(|it| it.state().confirmed_file()).filter(|it| it.extends(file));
     let survey = LedgerSurvey::take(machines, known.unwrap_or(file)).await;
-    survey.check_access()?;
     let mut claims: Vec<_> = survey.claims().chain(receipts.iter().flat_map(Claim::of)).collect();
     claims.extend(earlier.iter().flat_map(Audit::confirmed));
     let audited = earlier.as_ref().map(|it| (it.state().tip().height, it.state().head()));
@@ -147,6 +162,8 @@ pub async fn run(
         report.findings.push(Finding::Fork);
     }
     if !report.is_broken() {
+        let reporting = survey.statuses().filter(|(_, status)| status.has_seen_fork);
+        report.findings.extend(reporting.map(|(it, _)| Finding::ReportsFork(it.member.key)));
         return run.check_complete(&report.audit, confirmations).map(|()| report);
     }
     // A machine that merely disagrees with the majority may be the only honest one.
@@ -319,7 +336,10 @@ impl<M: Machines> Run<'_, M> {
         };
         let twins = self.claims.iter().filter(has_twin).map(|it| it.key);
         let liars: BTreeSet<_> = twins.chain(audit.liars()).collect();
-        others.extend(audit.contradicted().map(|it| it.key));
+        // A retired key may have misled an honest signer of a doubtful receipt (INV-22).
+        let doubtful: Vec<_> =
+            self.receipts.iter().filter(|it| !it.stands_alone(file)).flat_map(Claim::of).collect();
+        others.extend(audit.contradicted().filter(|it| !doubtful.contains(it)).map(|it| it.key));
         others.retain(|key| !liars.contains(key));
         // The keys of replaced machines may have leaked, so they do not count towards a fork.
         let members = liars.iter().chain(&others).filter(|key| is_member(key)).count();

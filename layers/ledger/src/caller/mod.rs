@@ -366,7 +366,7 @@ impl Call {
         Some(Ok(CallResult::Ordered(receipt)))
     }
 
-    /// Counts a denial. It needs a strong quorum, because a lagging machine may not know of a new reader yet.
+    /// Counts a denial. It needs a strong quorum, because a lagging machine may not know of a new key yet.
     fn count_denial(
         &mut self,
         session: &LedgerSession,

@@ -92,11 +92,32 @@ impl Ledger {
         Ok(report)
     }
 
+    /// Adds the signatures of all other machines that answer within `timeout`. A request ends with the first `2f + 1`
+    /// signatures, and the replacement of one of those machines would make its receipt doubtful.
+    pub async fn complete(&self, receipt: &mut Receipt, timeout: Duration) {
+        let Receipt { ref file, height, head, ref signatures, .. } = *receipt;
+        let machines = Remote { ledger: self, timeout };
+        let ask = Ask::TreeHead { replacement: file.last_replacement(), height };
+        let sign = async |(seat, member): (Seat, &Member)| loop {
+            match machines.call(member, ask.clone()).await.ok()? {
+                Reply::Later => tokio::time::sleep(PAUSE / 10).await,
+                Reply::TreeHead(_, signature) => {
+                    return Claim::new(file.id(), member.key, head, signature)
+                        .map(|_| (seat, signature));
+                }
+                _ => return None,
+            }
+        };
+        let missing = file.members().filter(|(seat, _)| signatures.iter().all(|it| it.0 != *seat));
+        let added = join_all(missing.map(|it| tokio::time::timeout(timeout, sign(it)))).await;
+        receipt.signatures.extend(added.into_iter().flatten().flatten());
+        receipt.signatures.sort_by_key(|(seat, _)| *seat);
+    }
+
     /// Has `2f + 1` of the current machines sign a verified receipt again, so that it no longer depends on the keys of
     /// replaced machines.
     pub async fn renew(&self, receipt: &Receipt, timeout: Duration) -> Result<Renewal, Error> {
         let survey = self.survey(timeout).await;
-        survey.check_access().map_err(Error::NotApplied)?;
         let file = &survey.file;
         let machines = Remote { ledger: self, timeout };
         let ask = async |seat: Seat, member: &Member| {

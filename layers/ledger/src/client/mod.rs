@@ -141,7 +141,7 @@ impl Ledger {
 
     /// Sends the request of an [`Error::Unknown`] again. The request is applied at most once, and the receipt describes
     /// its first execution. Any client of the same ledger can resend the request. It needs a listed key only if the
-    /// request exceeds 64 KiB, or the ledger lists its readers.
+    /// request exceeds 64 KiB.
     ///
     /// The outcome stays unknown if too few machines answer, or if they no longer remember the request.
     pub async fn resend(&self, request: Request, options: Options) -> Result<Receipt, Error> {

@@ -3,7 +3,7 @@
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 
 use super::Machine;
-use crate::format::{Ask, Denial, PAGE_BYTES, PublicKey, Query, Readers};
+use crate::format::{Ask, Denial, PAGE_BYTES, PublicKey, Query};
 
 impl Machine {
     /// Returns the reason why a caller may not ask this. `caller` is `None` for a key that the ledger does not know.
@@ -19,7 +19,6 @@ impl Machine {
             return None;
         }
         match ask {
-            _ if newest.readers() == Readers::Listed => Some(Denial::NotReader),
             Ask::Query { query: Query::StrongRead(txn) | Query::WeakRead(txn, _), .. } => {
                 (!is_cheap(txn)).then_some(Denial::Expensive)
             }

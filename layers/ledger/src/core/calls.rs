@@ -186,8 +186,12 @@ impl Machine {
         let ahead = self.peers.beyond(self.now, state.next_height().next());
         let is_long_ago =
             |since| self.now.since(since) >= self.config.round_timeout.times(STALL_TIMEOUTS);
+        let confirmed = state.confirmed_file();
+        let incoming =
+            state.file().members().find(|(seat, it)| confirmed.member(*seat) != Some(it));
+        let evidence = self.evidence.values().filter(|it| confirmed.seat_of(&it.key).is_some());
         Status {
-            amendments: state.confirmed_file().amendments().clone(),
+            amendments: confirmed.amendments().clone(),
             height: state.tip().height,
             head,
             signature,
@@ -197,11 +201,12 @@ impl Machine {
             chain_bytes: state.chain_bytes(),
             round: self.voting.as_ref().map(super::Voting::round),
             waiting: self.pool.len() as u64,
-            hears: self.peers.beyond(self.now, Height(0)) as u8,
+            hears: self.peers.heard(self.now, Height(0)).collect(),
+            incoming: incoming.map(|(_, it)| it.clone()),
             is_behind: ahead >= state.file().weak_quorum(),
             is_stalled: !self.pool.is_empty() && self.busy_since.is_some_and(is_long_ago),
             has_seen_fork: self.has_seen_fork,
-            evidence: self.evidence.values().cloned().collect(),
+            evidence: evidence.cloned().collect(),
         }
     }
 }

@@ -83,7 +83,14 @@ impl Peers {
 
     /// Returns the number of recently heard peers that claim to be beyond this height.
     pub(super) fn beyond(&self, now: Moment, height: Height) -> usize {
-        self.peers.values().filter(|it| it.height > height && !it.is_silent(now)).count()
+        self.heard(now, height).count()
+    }
+
+    pub(super) fn heard(&self, now: Moment, beyond: Height) -> impl Iterator<Item = PublicKey> {
+        self.peers
+            .iter()
+            .filter(move |(_, it)| it.height > beyond && !it.is_silent(now))
+            .map(|(key, _)| *key)
     }
 
     /// Buffers a message for a later height. Only each machine's last two heights are kept, because older blocks can be

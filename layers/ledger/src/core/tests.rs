@@ -26,7 +26,7 @@ use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recove
 use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, AdminAction, Administrators, Ask, Block, Body, Certificate, Decided, Found, Gossip,
-    Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Readers, Reply, Request, Seat,
+    Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Reply, Request, Seat,
     SecretKey, Setup, SignedMotion, Statement, VoteKind, WriterPermissions, encode,
 };
 use crate::lies::Liar;
@@ -123,7 +123,6 @@ impl Stage {
         let setup = Setup {
             machines: (1..=4).map(member).collect(),
             administrators: Administrators::only(key(ADMINISTRATOR).public()),
-            readers: Readers::Anybody,
         };
         let file = LedgerFile::found("test", setup).unwrap();
         let session = |by| (by, LedgerSession::new(file.clone(), Some(key(by))));

@@ -13,11 +13,11 @@ use super::hash::{Hash, encode};
 use super::ids::Seat;
 use super::keys::PublicKey;
 use super::motion::{
-    ADMINISTRATORS_MAX, AdminAction, Administrators, Member, Motion, Readers, SignedMotion,
+    ADMINISTRATORS_MAX, AdminAction, Administrators, Member, Motion, SignedMotion,
 };
 
 /// The version of the ledger's formats and state machine.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// The maximum number of machines. The number is limited because each block needs messages between all pairs of
 /// machines.
@@ -26,14 +26,13 @@ pub const MACHINES_MAX: usize = 16;
 const AMENDMENTS_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 255;
 
-/// The machines, administrators and readers of one version of the file.
+/// The machines and administrators of one version of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Setup {
     #[serde(deserialize_with = "list::at_most::<_, _, MACHINES_MAX>")]
     pub machines: Vec<Member>,
     pub administrators: Administrators,
-    pub readers: Readers,
 }
 
 /// All amendments of a file, as they are sent over the network. Decoding them verifies nothing: see
@@ -171,11 +170,6 @@ impl LedgerFile {
     #[must_use]
     pub fn is_administrator(&self, key: &PublicKey) -> bool {
         self.administrators().keys.contains(key)
-    }
-
-    #[must_use]
-    pub fn readers(&self) -> Readers {
-        self.current.readers
     }
 
     #[must_use]
@@ -326,7 +320,6 @@ impl LedgerFile {
                 }
                 setup.administrators = new.clone();
             }
-            AdminAction::SetReaders(readers) => setup.readers = *readers,
         }
         setup.check()?;
         Ok(setup)

@@ -15,7 +15,7 @@ use super::file::{Amendments, MACHINES_MAX};
 use super::hash::Hash;
 use super::ids::Height;
 use super::keys::{PublicKey, Signature};
-use super::motion::{ADMINISTRATORS_MAX, LastMotion};
+use super::motion::{ADMINISTRATORS_MAX, LastMotion, Member};
 use super::request::{Anchor, Request, WRITERS_MAX, Writer};
 use super::statement::Evidence;
 use super::tree::TreeHead;
@@ -151,11 +151,6 @@ pub enum Reply {
 /// The reason why a machine does not answer a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denial {
-    #[error(
-        "only listed keys may read this ledger; --identity is missing, or its key is not \
-         listed. The administrators can list a key with `quorate ledger allow`"
-    )]
-    NotReader,
     #[error("without a listed key, a read can have only one key, or one page of a list")]
     Expensive,
 }
@@ -236,8 +231,11 @@ pub struct Status {
     pub round: Option<u32>,
     /// The number of requests that wait for a block.
     pub waiting: u64,
-    /// The number of other machines that this machine has heard from recently.
-    pub hears: u8,
+    /// The other machines that this machine has heard from recently.
+    #[serde(deserialize_with = "list::at_most::<_, _, MACHINES_MAX>")]
+    pub hears: Vec<PublicKey>,
+    /// The new machine of a replacement that is decided, but not confirmed. The ledger answers nothing meanwhile.
+    pub incoming: Option<Member>,
     /// Whether `f + 1` other machines are more than one block ahead.
     pub is_behind: bool,
     /// Whether no block has been decided for many round timeouts, although requests are waiting.
@@ -245,6 +243,7 @@ pub struct Status {
     /// Whether the machine has received a decided block that does not extend its own chain. If so, more than `f`
     /// machines have failed.
     pub has_seen_fork: bool,
+    /// The evidence against current machines.
     #[serde(deserialize_with = "list::at_most::<_, _, { 4 * MACHINES_MAX }>")]
     pub evidence: Vec<Evidence>,
 }

@@ -45,7 +45,7 @@ pub use message::{
 };
 pub use motion::{
     ADMINISTRATORS_MAX, AdminAction, Administrators, Approval, LastMotion, MOTION_MARK, Member,
-    Motion, PREFIX_BYTES_MAX, PREFIXES_MAX, Readers, SignedMotion, WriterPermissions,
+    Motion, PREFIX_BYTES_MAX, PREFIXES_MAX, SignedMotion, WriterPermissions,
 };
 pub use receipt::{BadReceipt, RECEIPT_MARK, Receipt};
 pub use request::{

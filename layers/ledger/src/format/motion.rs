@@ -64,15 +64,6 @@ impl Administrators {
     }
 }
 
-/// Determines who may read a ledger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Readers {
-    Anybody,
-    /// Only the machines, the administrators, and the keys that a motion has allowed.
-    Listed,
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminAction {
@@ -87,14 +78,13 @@ pub enum AdminAction {
         member: Member,
     },
     SetAdministrators(Administrators),
-    SetReaders(Readers),
 }
 
 impl AdminAction {
     /// Returns whether the action produces a new version of the ledger file.
     #[must_use]
     pub fn amends_file(&self) -> bool {
-        matches!(self, Self::Replace { .. } | Self::SetAdministrators(_) | Self::SetReaders(_))
+        matches!(self, Self::Replace { .. } | Self::SetAdministrators(_))
     }
 }
 
@@ -115,13 +105,15 @@ impl Motion {
     }
 }
 
-/// The last motion that the ledger has accepted. Before the first motion, both fields are the ledger's id.
+/// The last motion that the ledger has accepted. Before the first motion, both hashes are the ledger's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastMotion {
     pub id: Hash,
     /// The id of the request that carried the motion. The next motion must name it. Unlike the motion's id, it depends on
     /// the approvals, so a motion's successor cannot be drafted before the motion is approved.
     pub request: Hash,
+    /// Revoking a key that is not a writer does not count as a failure.
+    pub has_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

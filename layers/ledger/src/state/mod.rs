@@ -155,7 +155,7 @@ impl State {
             tree: Frontier::default(),
             turns: Turns::default(),
             writers: BTreeMap::new(),
-            last_motion: LastMotion { id: *file.id(), request: *file.id() },
+            last_motion: LastMotion { id: *file.id(), request: *file.id(), has_failed: false },
             anchors: VecDeque::from([tip]),
             seen: BTreeMap::new(),
             seen_in: VecDeque::new(),

@@ -29,8 +29,10 @@ impl State {
             return Err(Failure::NotApproved);
         }
         // The motion takes its place in the chain even if it fails, so that no delayed motion can follow it.
-        self.chain.last_motion = LastMotion { id: motion.id(), request: *request.id() };
+        let id = motion.id();
         let outcome = self.run_motion(height, signed);
+        let has_failed = !matches!(outcome, Ok(()) | Err(Failure::NoWriter));
+        self.chain.last_motion = LastMotion { id, request: *request.id(), has_failed };
         let Self { chain, .. } = self;
         chain
             .writers
@@ -53,9 +55,7 @@ impl State {
             AdminAction::SetAdministrators(new) if new.keys.iter().any(is_writer) => {
                 Err(Failure::BadWriter)
             }
-            AdminAction::Replace { .. }
-            | AdminAction::SetAdministrators(_)
-            | AdminAction::SetReaders(_) => {
+            AdminAction::Replace { .. } | AdminAction::SetAdministrators(_) => {
                 self.chain.file = file.clone().with(signed).map_err(|_| Failure::BadAmendment)?;
                 Ok(())
             }

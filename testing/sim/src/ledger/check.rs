@@ -60,7 +60,7 @@ impl Checks {
             file: file.clone(),
             files: Vec::new(),
             amended_at: 0,
-            motions: vec![LastMotion { id: *file.id(), request: *file.id() }],
+            motions: vec![LastMotion { id: *file.id(), request: *file.id(), has_failed: false }],
             blocks: Vec::new(),
             model: Model::new(),
             signed: BTreeMap::new(),
@@ -242,7 +242,7 @@ impl Checks {
         if !is_approved || !is_next || signed.motion.file != self.file.digest() {
             return;
         }
-        self.motions.push(LastMotion { id: signed.motion.id(), request });
+        self.motions.push(LastMotion { id: signed.motion.id(), request, has_failed: false });
         match signed.motion.action {
             AdminAction::Allow(key, _) => drop(self.writers.insert(key)),
             AdminAction::Revoke(key) => drop(self.writers.remove(&key)),

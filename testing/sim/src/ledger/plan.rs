@@ -1,6 +1,6 @@
 //! The parameters of a run, drawn from its seed.
 
-use quorate_ledger::format::{Administrators, LedgerFile, Member, Readers, Seat, SecretKey, Setup};
+use quorate_ledger::format::{Administrators, LedgerFile, Member, Seat, SecretKey, Setup};
 use quorate_ledger::lies::Lie;
 use quorate_ledger::state::Limits;
 use quorate_protocol::seeded::SeededRng;
@@ -75,11 +75,8 @@ impl Plan {
         let administrators: Vec<_> = (0..rng.between(1, 3)).map(|_| key(rng)).collect();
         let threshold = rng.between(1, administrators.len() as u64) as u8;
         let keys = administrators.iter().map(SecretKey::public).collect();
-        let setup = Setup {
-            machines: founders,
-            administrators: Administrators { threshold, keys },
-            readers: Readers::Anybody,
-        };
+        let setup =
+            Setup { machines: founders, administrators: Administrators { threshold, keys } };
         let limits = Limits {
             window_blocks: rng.one_of(&[12, 10_000, 10_000]),
             anchor_blocks: 4,

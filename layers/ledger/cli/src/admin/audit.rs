@@ -31,11 +31,23 @@ struct AuditJson<'a> {
 
 pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&args.options.which)?;
+    let files = AuditFiles::of(&found, args.state.audit_state.as_deref());
+    let outcome = run(args, &found, &files).await;
+    outcome.map_err(|why| match files.earlier_fork() {
+        Some(fork) => Failure::refused(fork).hint(why),
+        None => why,
+    })
+}
+
+async fn run(
+    args: &LedgerAudit,
+    found: &FoundLedger,
+    files: &AuditFiles,
+) -> Result<CommandOutput, Failure> {
     let ledger = found.connect()?;
     let receipts =
         args.receipt.iter().map(|it| Ok(verify::read(it, &found.file).map_err(Failure::usage)?.0));
     let receipts = receipts.collect::<Result<Vec<_>, Failure>>()?;
-    let files = AuditFiles::of(&found, args.state.audit_state.as_deref());
     let (mut writer, earlier) = files.begin(&found.file)?;
     let starts_over = writer.has_lost_log;
     let plan = AuditPlan { earlier, starts_over, receipts: &receipts, limits: Limits::REAL };
@@ -51,13 +63,15 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     let report = ledger.audit(plan, args.options.timeout, record).await;
     progress("");
     let report = report.map_err(failure)?;
-    let is_broken = report.is_broken();
-    let is_doubted_only = report.findings.iter().all(|it| match it {
-        Finding::LacksReceipt(height) => {
-            !receipts.iter().any(|it| it.height == *height && it.stands_alone(&ledger.file()))
-        }
-        other => other.blamed().is_some(),
-    });
+    let earlier_fork = files.earlier_fork();
+    let is_broken = report.is_broken() || earlier_fork.is_some();
+    let is_doubted_only = earlier_fork.is_none()
+        && report.findings.iter().all(|it| match it {
+            Finding::LacksReceipt(height) => {
+                !receipts.iter().any(|it| it.height == *height && it.stands_alone(&ledger.file()))
+            }
+            other => other.blamed().is_some(),
+        });
     let AuditReport { mut audit, from, findings } = report;
     if !is_broken {
         writer.save(&mut audit)?;
@@ -74,8 +88,15 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
             counted(height.0 - from.0, "block")
         ),
     }];
-    let found: Vec<_> = findings.iter().map(|finding| describe(finding, &file)).collect();
+    let found: Vec<_> = findings
+        .iter()
+        .map(|finding| describe(finding, &file))
+        .chain(earlier_fork.clone())
+        .collect();
     lines.extend(found.iter().cloned());
+    if earlier_fork.is_none() && findings.iter().any(|it| it.is_permanent(&receipts, &file)) {
+        files.save_fork(&lines).map_err(|why| Failure::refused(lines.join("\n")).hint(why))?;
+    }
     if !is_broken {
         lines.extend(
             args.receipt
@@ -83,27 +104,7 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
                 .map(|it| format!("the ledger matches the receipt {}", it.display())),
         );
     }
-    let (code, verdict, words) = match (is_broken, findings.is_empty()) {
-        (true, _) if is_doubted_only => (
-            Code::Refused,
-            "broken",
-            "a receipt is not in the ledger; too few of the current machines have signed it, so it \
-             may have been forged with retired keys",
-        ),
-        (true, _) => (
-            Code::Refused,
-            "broken",
-            "the ledger's integrity is broken; keep the audit's state file and all receipts, \
-             because they are the evidence",
-        ),
-        (false, false) => (
-            Code::Degraded,
-            "held",
-            "the ledger is intact; if a machine listed here is still a member, replace it with \
-             `quorate ledger replace`",
-        ),
-        (false, true) => (Code::Done, "sound", "all signatures, results and root hashes are valid"),
-    };
+    let (code, verdict, words) = verdict(&findings, is_broken, is_doubted_only);
     lines.push(words.to_owned());
     let liars = findings.iter().filter_map(|finding| match finding {
         Finding::BothHistories(key) => Some(key),
@@ -120,6 +121,40 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
         proven_liars: liars.collect::<BTreeSet<_>>(),
     };
     Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
+}
+
+/// Returns the exit code, a word for programs, and a sentence for people.
+fn verdict(
+    findings: &[Finding],
+    is_broken: bool,
+    is_doubted_only: bool,
+) -> (Code, &'static str, &'static str) {
+    match (is_broken, findings.is_empty()) {
+        (true, _) if is_doubted_only => (
+            Code::Refused,
+            "broken",
+            "a receipt is not in the ledger; too few of the current machines have signed it, so it \
+             may have been forged with retired keys",
+        ),
+        (true, _) => (
+            Code::Refused,
+            "broken",
+            "the ledger's integrity is broken; keep the audit's files, all receipts and the machines' directories, \
+             because they are the evidence",
+        ),
+        (false, false) if findings.iter().any(|it| matches!(it, Finding::ReportsFork(_))) => (
+            Code::Degraded,
+            "held",
+            "no fork was proved; keep that machine's directory, and pass the receipts of other parties with --receipt",
+        ),
+        (false, false) => (
+            Code::Degraded,
+            "held",
+            "the ledger is intact; if a machine listed here is still a member, replace it with \
+             `quorate ledger replace`",
+        ),
+        (false, true) => (Code::Done, "sound", "all signatures, results and root hashes are valid"),
+    }
 }
 
 fn describe(finding: &Finding, file: &LedgerFile) -> String {
@@ -145,6 +180,7 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         Finding::LacksReceipt(height) => {
             format!("the ledger does not contain the receipt for block {height}")
         }
+        Finding::ReportsFork(key) => format!("{} reports that the ledger has forked", name(key)),
         Finding::BrokenBlock(height, validation_error) => {
             format!("block {height} was decided, but {validation_error}")
         }

@@ -1,8 +1,9 @@
-//! The two files of the audit: its state, and the log of everything that it has verified.
+//! The files of the audit: its state, the log of everything that it has verified, and the record of a fork.
 //!
 //! ```text
 //! state:  hash of the rest | ledger id | height u64 LE | length of the log u64 LE | the audit's state
 //! log:    one line of JSON for each change and each motion
+//! fork:   the findings of the first audit that has proved a fork, as text
 //! ```
 //!
 //! The log is written first. Any bytes beyond the length in the state come from an interrupted run, and do not count.
@@ -30,17 +31,36 @@ struct Header {
 pub(super) struct AuditFiles {
     state: PathBuf,
     log: PathBuf,
+    fork: PathBuf,
 }
 
 impl AuditFiles {
     pub(super) fn of(found: &FoundLedger, state: Option<&Path>) -> Self {
         let state = state.map_or_else(|| found.path.with_added_extension("audit"), Path::to_owned);
-        Self { log: state.with_added_extension("log"), state }
+        Self {
+            log: state.with_added_extension("log"),
+            fork: state.with_added_extension(format!("fork-{:.8}", found.file.id().to_string())),
+            state,
+        }
+    }
+
+    /// Returns a finding if an audit has ever proved a fork. The proof itself disappears when a machine is replaced.
+    pub(super) fn earlier_fork(&self) -> Option<String> {
+        self.fork.exists().then(|| {
+            format!(
+                "an earlier audit has proved that the ledger is broken; see {}",
+                self.fork.display()
+            )
+        })
+    }
+
+    pub(super) fn save_fork(&self, findings: &[String]) -> Result<(), Failure> {
+        NewFile::public(&self.fork)?.save(findings.join("\n") + "\n")
     }
 
     fn unusable(&self, why: impl std::fmt::Display) -> Failure {
         Failure::usage(format!(
-            "cannot use {}: {why}; delete it to start over, or choose another file with \
+            "cannot use {}: {why}; move it away to start over, or choose another file with \
              --audit-state",
             self.state.display()
         ))

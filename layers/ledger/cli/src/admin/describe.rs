@@ -6,7 +6,7 @@ use quorate_cli_common::output::{escaped, size, table};
 use quorate_client::Key;
 use quorate_ledger::LedgerFile;
 use quorate_ledger::format::{
-    AdminAction, Administrators, Member, Readers, SignedMotion, WriterPermissions,
+    AdminAction, Administrators, Member, SignedMotion, WriterPermissions,
 };
 use quorate_protocol::units::counted;
 use serde::Serialize;
@@ -19,7 +19,6 @@ pub(super) struct FileJson<'a> {
     fingerprint: String,
     machines: Vec<&'a Member>,
     administrators: &'a Administrators,
-    readers: Readers,
     amendments: Vec<String>,
 }
 
@@ -32,7 +31,6 @@ impl<'a> FileJson<'a> {
             fingerprint: file.fingerprint(),
             machines: file.members().map(|(_, member)| member).collect(),
             administrators: file.administrators(),
-            readers: file.readers(),
             amendments: file.amendments().0.iter().map(|it| action(&it.motion.action)).collect(),
         }
     }
@@ -42,14 +40,13 @@ pub(super) fn file(file: &LedgerFile) -> String {
     let Administrators { threshold, keys } = file.administrators();
     let mut text = format!(
         "ledger '{}', file version {}\nfingerprint {}\n{} machines, tolerates {}\n\
-         a motion needs {threshold} of {}\n{} may read\n\n",
+         a motion needs {threshold} of {}\n\n",
         file.name(),
         file.number(),
         file.fingerprint(),
         file.machines(),
         counted(file.liars_max(), "faulty machine"),
         counted(keys.len(), "administrator"),
-        readers(file.readers()),
     );
     let mut rows = vec![["ROLE", "KEY", "ADDRESS"].map(str::to_owned)];
     for (seat, Member { key, address }) in file.members() {
@@ -99,14 +96,6 @@ pub(super) fn action(action: &AdminAction) -> String {
             let keys = Vec::from_iter(keys.iter().map(ToString::to_string)).join(", ");
             format!("require {threshold} of these administrators: {keys}")
         }
-        AdminAction::SetReaders(who) => format!("let {} read", readers(*who)),
-    }
-}
-
-fn readers(readers: Readers) -> &'static str {
-    match readers {
-        Readers::Anybody => "anybody",
-        Readers::Listed => "only listed keys",
     }
 }
 

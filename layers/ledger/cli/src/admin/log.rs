@@ -67,7 +67,8 @@ pub(super) fn line(LogEntry { height, signer, event }: &LogEntry) -> String {
 pub(super) fn log(args: &LedgerLog) -> Result<Code, Failure> {
     let found = FoundLedger::require(&args.which)?;
     let files = AuditFiles::of(&found, args.state.audit_state.as_deref());
-    let (log, height) = files.read_log(&found.file)?;
+    let fork = || files.earlier_fork().map(Failure::refused);
+    let (log, height) = files.read_log(&found.file).map_err(|why| fork().unwrap_or(why))?;
     let damaged =
         || Failure::usage("the audit's log is damaged; delete it, and run `quorate ledger audit`");
     for line in log.lines() {
@@ -86,6 +87,9 @@ pub(super) fn log(args: &LedgerLog) -> Result<Code, Failure> {
             Format::Json => print_data(line + "\n")?,
             Format::Text => print_data(to_text(&entry))?,
         }
+    }
+    if let Some(fork) = fork() {
+        return Err(fork);
     }
     print_message(&format!(
         "verified up to block {height}; `quorate ledger audit` adds later blocks"

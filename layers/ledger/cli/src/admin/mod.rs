@@ -75,7 +75,6 @@ async fn draft(command: &MotionCommand) -> Result<CommandOutput, Failure> {
         MotionCommand::Revoke { writer, prefixes, .. } => {
             return writers::revoke(writer, prefixes, options).await;
         }
-        MotionCommand::Readers { who, .. } => (AdminAction::SetReaders((*who).into()), false),
         MotionCommand::Replace { seat, member, force, .. } => {
             (AdminAction::Replace { seat: *seat, member: member.clone() }, *force)
         }

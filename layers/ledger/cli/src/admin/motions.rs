@@ -1,4 +1,4 @@
-//! Drafts, signs and submits motions: `ledger sign`, `submit`, `cancel`, `replace`, `administrators` and `readers`.
+//! Drafts, signs and submits motions: `ledger sign`, `submit`, `cancel`, `replace` and `administrators`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, confirm, print_message};
 use quorate_ledger::format::{
-    self, AdminAction, MOTION_MARK, Member, Motion, Permissions, Seat, SignedMotion,
+    self, AdminAction, MOTION_MARK, Motion, Permissions, Seat, SignedMotion,
 };
 use quorate_ledger::survey::LedgerSurvey;
 use quorate_ledger::{Error, Ledger, LedgerFile, Options, PublicKey, SecretKey};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
-use super::{SURVEY_TIMEOUT, describe};
+use super::{SURVEY_TIMEOUT, describe, status};
 use crate::args::{LedgerOptions, MotionOptions};
 use crate::connect::{FoundLedger, failure};
 use crate::files::{NewFile, read_motion};
@@ -125,10 +125,15 @@ impl Administration {
         let action = &signed.motion.action;
         let new_file =
             action.amends_file().then(|| NewFile::public(&self.found.path)).transpose()?;
-        if let AdminAction::Replace { seat, member } = action
+        if let AdminAction::Replace { seat, .. } = action
             && !force
         {
-            self.check_ready(*seat, member, &signed).await.map_err(|it| {
+            if !status::can_spare(&self.ledger.survey(SURVEY_TIMEOUT).await, *seat) {
+                return Err(Failure::refused(format!("nothing was changed: {} machines besides {seat} must be healthy and reach each other", file.strong_quorum()))
+.hint("first repair the machines that `quorate ledger status` reports. If several must be replaced, begin with \
+                 one that is down, and add --force"));
+            }
+            self.check_ready(*seat, &signed).await.map_err(|it| {
                 it.hint("nothing was changed; use --force to replace the machine anyway")
             })?;
         }
@@ -138,6 +143,11 @@ impl Administration {
             Err(Error::Failed { failure: format::Failure::NoWriter, .. }) => {
                 "that key was not a writer, and no earlier motion can make it one"
                     .clone_into(&mut note);
+            }
+            Err(error @ Error::Unknown { .. }) if matches!(action, AdminAction::Replace { .. }) => {
+                return Err(failure(error)
+                    .hint("while a ledger waits for a replacement, even weak reads fail; see `quorate ledger status`, \
+                     and then repeat this command"));
             }
             Err(error @ Error::Unknown { .. }) => {
                 return Err(failure(error).hint(
@@ -178,21 +188,14 @@ impl Administration {
 
     /// Fails unless the new machine has caught up. A machine that cannot vote would use up one of the failures that the
     /// ledger tolerates.
-    async fn check_ready(
-        &self,
-        seat: Seat,
-        member: &Member,
-        signed: &SignedMotion,
-    ) -> Result<(), Failure> {
+    async fn check_ready(&self, seat: Seat, signed: &SignedMotion) -> Result<(), Failure> {
         let next = self.file().with(signed.clone()).map_err(Failure::refused)?;
         let survey = Ledger::new(next, self.found.identity()?).survey(SURVEY_TIMEOUT).await;
         let height = LedgerSurvey::vouched(&survey).map_or(0, |(height, _)| height.0);
         match &survey.machines[usize::from(seat.0) - 1].status {
-            Ok(status) if status.height.0 == 0 && height > 0 => Err(Failure::refused(format!(
-                "the new machine has no blocks yet; if only listed keys may read the ledger, first \
-                 run `quorate ledger allow {}`",
-                member.key
-            ))),
+            Ok(status) if status.height.0 == 0 && height > 0 => Err(Failure::refused(
+                "the new machine has no blocks yet; check that it can reach the others",
+            )),
             Ok(status) if status.height.0.saturating_add(LAG_BLOCKS_MAX) >= height => Ok(()),
             Ok(status) => Err(Failure::refused(format!(
                 "the new machine is at block {} of {height}; wait until it has caught up",
@@ -222,7 +225,6 @@ pub(super) async fn propose(
     let has_no_effect = match &action {
         AdminAction::Replace { seat, member } => file.member(*seat) == Some(member),
         AdminAction::SetAdministrators(new) => file.administrators() == new,
-        AdminAction::SetReaders(new) => file.readers() == *new,
         AdminAction::Allow(..) | AdminAction::Revoke(_) | AdminAction::Cancel => false,
     };
     if has_no_effect {
@@ -301,11 +303,18 @@ pub(super) async fn submit(
     let administration = Administration::open(options).await?;
     let file = administration.file();
     let is_amendment = file.amendments().0.iter().any(|it| it.motion == signed.motion);
-    if is_amendment || administration.permissions.last_motion.id == signed.motion.id() {
+    let last = administration.permissions.last_motion;
+    if last.id == signed.motion.id() && last.has_failed {
+        return Err(Failure::refused(
+            "this motion has failed, and changed nothing; draft another one",
+        )
+        .hint("`quorate ledger audit` and `quorate ledger log --motions --json` show the reason"));
+    }
+    if is_amendment || last.id == signed.motion.id() {
         return administration
             .already("the ledger already has this motion; see `quorate ledger log`");
     }
-    if signed.motion.after != administration.permissions.last_motion.request {
+    if signed.motion.after != last.request {
         return Err(Failure::refused(format::Failure::Superseded));
     }
     check(&signed, &file, path)?;

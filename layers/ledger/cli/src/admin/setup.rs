@@ -56,8 +56,7 @@ pub(super) fn init(args: &LedgerInit) -> Result<CommandOutput, Failure> {
             path.display()
         )));
     }
-    let setup =
-        Setup { machines: args.machines.clone(), administrators, readers: args.readers.into() };
+    let setup = Setup { machines: args.machines.clone(), administrators };
     let file = LedgerFile::found(&args.name, setup).map_err(Failure::usage)?;
     NewFile::public(path)?.save(file.to_json())?;
     let note = format!(
@@ -93,7 +92,6 @@ pub(super) async fn update(options: &LedgerOptions) -> Result<CommandOutput, Fai
     let ledger = found.connect()?;
     let shown = found.path.display();
     let survey = ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await;
-    survey.check_access().map_err(Failure::refused)?;
     // With fewer responses, the only honest one might come from a machine that lags.
     if survey.statuses().count() < survey.file.strong_quorum() && survey.file == found.file {
         let reason = survey.machines.iter().find_map(|it| it.status.as_ref().err());

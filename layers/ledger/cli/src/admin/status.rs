@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_ledger::format::{Evidence, Height, Status};
+use quorate_ledger::format::{Evidence, Height, Member, Seat, Status};
 use quorate_ledger::survey::{LedgerSurvey, SurveyedMachine};
 use quorate_ledger::{Ledger, PublicKey};
 use quorate_protocol::units::counted;
@@ -27,7 +27,6 @@ pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
 async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), Failure> {
     let given = ledger.file().number();
     let survey = ledger.survey(timeout).await;
-    survey.check_access().map_err(Failure::refused)?;
     let file = &survey.file;
     let height = survey.vouched().map(|(height, _)| height);
     let states: Vec<_> =
@@ -40,11 +39,20 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     let able = answering - count(&["behind", "forked"]);
     // The ledger is available even if only one machine can reach a quorum. That machine decides blocks, and the other
     // machines fetch the blocks from it.
-    let serves = able >= file.strong_quorum() && able > count(&["isolated"]) && !is_stalled;
+    let serves = incoming(&survey).is_none()
+        && able >= file.strong_quorum()
+        && able > count(&["isolated"])
+        && !is_stalled;
     print_data(match format {
         Format::Json => json_line(status_json(&survey, &states, serves)),
         Format::Text => to_text(&survey, &states, given),
     })?;
+    if let Some(Member { key, address }) = incoming(&survey) {
+        return Err(Failure::unavailable(format!(
+            "the ledger waits for a replacement: {} of its machines, with {key:.16} at {address} instead of the replaced \
+             one, must decide a block", file.strong_quorum()))
+        .hint("start the machines that are down, or connect the new one with the others; a replacement cannot be cancelled"));
+    }
     if !serves {
         let weak = if height.is_some() { "; reads with --level weak still work" } else { "" };
         let all = file.machines();
@@ -85,6 +93,27 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     }
 }
 
+/// Returns the new machine of a replacement for which `f + 1` machines wait.
+fn incoming(survey: &LedgerSurvey) -> Option<&Member> {
+    let all = || survey.statuses().filter_map(|(_, it)| it.incoming.as_ref());
+    all().find(|new| all().filter(|it| it == new).count() >= survey.file.weak_quorum())
+}
+
+/// Returns whether healthy machines that hear each other can decide blocks without this seat.
+pub(super) fn can_spare(survey: &LedgerSurvey, seat: Seat) -> bool {
+    let (height, _) = survey.vouched().unwrap_or_default();
+    let others =
+        survey.statuses().filter(|(it, _)| it.seat != seat && state(survey, it, height).0 == "ok");
+    let mut able: Vec<_> = others.map(|(it, status)| (it.member.key, &status.hears)).collect();
+    while let Some(at) = able.iter().position(|(own, hears)| {
+        let reached = able.iter().filter(|(key, _)| key == own || hears.contains(key));
+        reached.count() < survey.file.strong_quorum()
+    }) {
+        able.remove(at);
+    }
+    !able.is_empty()
+}
+
 /// Returns a machine's state as one word for programs, and an explanation for people.
 fn state(
     survey: &LedgerSurvey,
@@ -110,9 +139,10 @@ fn state(
         {
             ("behind", "it is catching up".to_owned())
         }
-        (.., Ok(status)) if usize::from(status.hears) + 1 < survey.file.strong_quorum() => {
-            ("isolated", format!("it is connected to only {} of the other machines", status.hears))
-        }
+        (.., Ok(status)) if status.hears.len() + 1 < survey.file.strong_quorum() => (
+            "isolated",
+            format!("it is connected to only {} of the other machines", status.hears.len()),
+        ),
         _ => ("ok", String::new()),
     }
 }
@@ -180,6 +210,7 @@ struct StatusJson<'a> {
     fingerprint: String,
     liars_max: usize,
     serves: bool,
+    waits_for: Option<&'a Member>,
     block: Option<u64>,
     revision: Option<u64>,
     machines: Vec<MachineJson<'a>>,
@@ -214,6 +245,7 @@ fn status_json<'a>(
         fingerprint: file.fingerprint(),
         liars_max: file.liars_max(),
         serves,
+        waits_for: incoming(survey),
         block: vouched.map(|(height, _)| height.0),
         revision: vouched.map(|(_, revision)| revision.0),
         machines: machines.collect(),

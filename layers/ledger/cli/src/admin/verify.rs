@@ -106,7 +106,7 @@ pub(super) fn verify(
         }
         true => format!(
             "This result is final unless more than {liars} of the machines lied. Even then, a \
-             second strong receipt that contradicts this one identifies the machines that lied."
+             second strong receipt that contradicts this one exposes the fork."
         ),
         false => format!(
             "This is a weak receipt. The result is final unless more than {liars} of the machines \

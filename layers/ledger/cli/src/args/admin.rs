@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use quorate_cli_common::args::OutputArgs;
-use quorate_ledger::format::{Member, PublicKey, Readers, Seat};
+use quorate_ledger::format::{Member, PublicKey, Seat};
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
@@ -45,7 +45,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         options: LedgerOptions,
     },
-    /// Update the ledger file after a change of the machines, the administrators or the readers
+    /// Update the ledger file after a change of the machines or the administrators
     Update(LedgerOptions),
     /// List the keys that may write or read, with their prefixes and quotas
     Writers(LedgerOptions),
@@ -66,7 +66,8 @@ pub(crate) enum AdminCommand {
         /// The motion, or several copies of it with different approvals
         #[arg(value_name = "MOTION", required = true)]
         motions: Vec<PathBuf>,
-        /// Replace a machine even if the new one is not responding, or has not caught up
+        /// Replace a machine even if the new one is not ready, or too few others are healthy. If both are true, the
+        /// ledger stops until one of them is repaired
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -95,9 +96,9 @@ pub(crate) enum AdminCommand {
     /// Replay all blocks, and check every signature and result
     ///
     /// The audit continues where the previous one stopped, so it detects a ledger that has
-    /// rewritten its history. Exits with 0 if it finds no problem, 7 if a machine has lied but the
-    /// ledger is intact, 3 if the ledger's integrity is broken or a receipt is not in it, and 5 if
-    /// too few machines confirm the result.
+    /// rewritten its history. Exits with 0 if it finds no problem, 7 if a machine has lied or
+    /// reports a fork, 3 if the ledger's integrity is broken or a receipt is not in it, and 5 if
+    /// too few machines confirm the result. Once it has proved a fork, it always exits with 3.
     Audit(LedgerAudit),
     /// Show the history that the audit has verified, with all motions, without a network
     Log(LedgerLog),
@@ -132,12 +133,6 @@ pub(crate) enum MotionCommand {
         #[command(flatten)]
         options: MotionOptions,
     },
-    /// Choose who may read the ledger
-    Readers {
-        who: ReadersArg,
-        #[command(flatten)]
-        options: MotionOptions,
-    },
     /// Replace a machine with a new one, or change its address
     ///
     /// First start the new machine with `ledger serve` and the current ledger file. It fetches all
@@ -150,7 +145,8 @@ pub(crate) enum MotionCommand {
         /// The public key and the address of the new machine
         #[arg(value_name = "KEY@ADDR", value_parser = parse_member)]
         member: Member,
-        /// Replace the machine even if the new one is not responding, or has not caught up
+        /// Replace the machine even if the new one is not ready, or too few others are healthy. If both are true, the
+        /// ledger stops until one of them is repaired
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -176,7 +172,6 @@ impl MotionCommand {
         match self {
             Self::Allow { options, .. }
             | Self::Revoke { options, .. }
-            | Self::Readers { options, .. }
             | Self::Replace { options, .. }
             | Self::Administrators { options, .. }
             | Self::Cancel(options) => options,
@@ -194,23 +189,6 @@ pub(crate) struct MotionOptions {
     pub(crate) ledger: LedgerOptions,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum ReadersArg {
-    /// Whoever can reach a machine
-    Anybody,
-    /// Only the machines, the administrators, and the keys of `ledger allow`
-    Listed,
-}
-
-impl From<ReadersArg> for Readers {
-    fn from(who: ReadersArg) -> Self {
-        match who {
-            ReadersArg::Anybody => Self::Anybody,
-            ReadersArg::Listed => Self::Listed,
-        }
-    }
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct LedgerInit {
     /// A human-readable name for the ledger
@@ -225,9 +203,6 @@ pub(crate) struct LedgerInit {
     /// The number of administrators who must approve a motion
     #[arg(long, value_name = "K", requires = "administrators")]
     pub(crate) threshold: Option<u8>,
-    /// Who may read the ledger
-    #[arg(long, value_name = "WHO", default_value = "anybody")]
-    pub(crate) readers: ReadersArg,
     #[command(flatten)]
     pub(crate) options: LedgerOptions,
 }

@@ -1,12 +1,11 @@
 //! The commands that read and write keys.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand, ValueEnum, value_parser};
+use clap::{Args, Subcommand};
 use quorate_cli_common::args::{
-    Format, Tracing, parse_delete_prefix, parse_number, parse_revision, parse_timeout, parse_wait,
+    Format, Tracing, parse_delete_prefix, parse_number, parse_revision,
 };
 use quorate_ledger::{Options, Strength};
 
@@ -226,39 +225,6 @@ pub(crate) struct Watch {
     pub(crate) events: bool,
     #[command(flatten)]
     pub(crate) request: Request,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Bench {
-    /// The kind of requests to send
-    #[arg(long, default_value = "write")]
-    pub(crate) workload: Workload,
-    /// Size of each value, in bytes
-    #[arg(long, value_name = "N", default_value = "256", value_parser = value_parser!(u32).range(1..=1 << 20))]
-    pub(crate) value_bytes: u32,
-    /// Number of keys
-    #[arg(long, value_name = "N", default_value = "20000", value_parser = value_parser!(u32).range(1..=10_000_000))]
-    pub(crate) keys: u32,
-    /// Write this many keys in each signed request. Each key counts as one write
-    #[arg(long, value_name = "N", default_value = "1", value_parser = value_parser!(u32).range(1..=1_000))]
-    pub(crate) batch: u32,
-    /// Number of clients; each has one request in flight
-    #[arg(long, value_name = "N", default_value = "64", value_parser = value_parser!(u32).range(1..=4_096))]
-    pub(crate) clients: u32,
-    /// How long to measure, such as 500ms, 10s or 1m
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_timeout)]
-    pub(crate) duration: Duration,
-    /// How long to warm up before measuring; 0 skips it
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_wait)]
-    pub(crate) warmup: Duration,
-    #[command(flatten)]
-    pub(crate) request: Request,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Workload {
-    Write,
-    Read,
 }
 
 /// Also accepts a cluster's names for linearizable reads, because both programs read `QUORATE_LEVEL`.

@@ -15,7 +15,7 @@ use quorate_ledger::lies::Lie;
 pub(crate) use admin::{
     AdminCommand, LedgerAudit, LedgerInit, LedgerLog, MotionCommand, MotionOptions,
 };
-pub(crate) use data::{Bench, Conditions, DataCommand, Keys, List, Watch, Workload};
+pub(crate) use data::{Conditions, DataCommand, Keys, List, Watch};
 
 const EXAMPLES: &str = "Examples:
   quorate ledger up --detach --lie 2=false-answers
@@ -68,9 +68,6 @@ pub(crate) enum Command {
     Serve(LedgerServe),
     #[command(flatten)]
     Admin(AdminCommand),
-    /// Measure throughput and latency. Overwrites the keys under bench/, and every write stays in
-    /// the blocks permanently
-    Bench(Bench),
 }
 
 /// The default port of a ledger's machine.
@@ -82,8 +79,7 @@ pub(crate) struct LedgerArgs {
     /// The ledger file [default: the file of `quorate ledger up`, if it was run in this directory]
     #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE")]
     pub(crate) ledger: Option<PathBuf>,
-    /// Sign requests with the secret key in this file. Reads need a key only if the ledger lists its
-    /// readers
+    /// Sign requests with the secret key in this file. Reads need no key
     #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
 }

@@ -168,6 +168,6 @@ async fn commit(
     statements: &Statements,
 ) -> Result<TxnResult, Failure> {
     let committed = session.attempt(statements.txn()).await?;
-    session.save(&committed.receipt)?;
+    session.save(&committed.receipt).await?;
     Ok(committed.result)
 }

@@ -1,13 +1,18 @@
 //! The requests of one command, and its receipt.
 
+use std::time::Duration;
+
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_client::router::command::{Txn, TxnResult};
-use quorate_ledger::{Committed, Error, Ledger, Options, Receipt};
+use quorate_ledger::{Committed, Error, Ledger, Options, Receipt, Strength};
 
 use crate::connect::failure;
 use crate::files::NewFile;
+
+/// The time that a saved receipt waits for the signatures of the slower machines.
+const SIGNATURES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct CommandSession {
     pub(super) ledger: Ledger,
@@ -26,7 +31,7 @@ impl CommandSession {
     /// Submits the command's only transaction, and saves its receipt.
     pub(super) async fn commit(&mut self, txn: Txn) -> Result<TxnResult, Failure> {
         let Committed { result, receipt } = self.attempt(txn).await?;
-        self.save(&receipt)?;
+        self.save(&receipt).await?;
         Ok(result)
     }
 
@@ -38,7 +43,7 @@ impl CommandSession {
             Err(error) => error,
         };
         match &error {
-            Error::Failed { receipt, .. } => Err(match self.write_receipt(receipt) {
+            Error::Failed { receipt, .. } => Err(match self.write_receipt(receipt).await {
                 Ok(()) => failure(error),
                 Err(unsaved) => failure(error).hint(unsaved),
             }),
@@ -50,12 +55,17 @@ impl CommandSession {
     }
 
     /// Saves the receipt of a request that has succeeded, if `--receipt` was given.
-    pub(super) fn save(&mut self, receipt: &Receipt) -> Result<(), Failure> {
-        self.write_receipt(receipt).map_err(|it| it.hint("the request itself was applied"))
+    pub(super) async fn save(&mut self, receipt: &Receipt) -> Result<(), Failure> {
+        self.write_receipt(receipt).await.map_err(|it| it.hint("the request itself was applied"))
     }
 
-    fn write_receipt(&mut self, receipt: &Receipt) -> Result<(), Failure> {
-        self.receipt_file.take().map_or(Ok(()), |file| file.save(receipt.to_text()))
+    async fn write_receipt(&mut self, receipt: &Receipt) -> Result<(), Failure> {
+        let Some(file) = self.receipt_file.take() else { return Ok(()) };
+        let mut receipt = receipt.clone();
+        if self.options.strength == Strength::Strong {
+            self.ledger.complete(&mut receipt, SIGNATURES_TIMEOUT).await;
+        }
+        file.save(receipt.to_text())
     }
 
     pub(super) fn warn_of_false_answers(&self) {
