@@ -1,5 +1,6 @@
 //! The broker's sessions, as shown to operators. They are read from the store, so no gateway has to be running.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_admin::json::to_json;
@@ -45,7 +46,8 @@ pub struct Device {
     /// Each filter with its QoS. If the session ends with its connection, only its shared subscriptions are
     /// listed, because only its gateway knows the others.
     pub subscriptions: Vec<(String, u8)>,
-    /// The number of messages that the device has not acknowledged, according to its stored progress.
+    /// The number of messages that the device has not acknowledged, according to its stored progress, and of those that
+    /// wait for any member of its groups.
     pub waiting_messages: usize,
     /// The total payload size of the unacknowledged messages.
     pub waiting_bytes: usize,
@@ -90,7 +92,9 @@ impl Devices {
     #[must_use]
     pub fn of(mirror: &Mirror) -> Self {
         let (log_messages, log_bytes) = mirror.log_size();
-        let sessions = mirror.sessions().map(|(id, session)| Device::of(mirror, id, session));
+        let backlogs = mirror.backlogs();
+        let sessions =
+            mirror.sessions().map(|(id, session)| Device::of(mirror, id, session, &backlogs));
         Self { sessions: sessions.collect(), head: mirror.head().copied(), log_messages, log_bytes }
     }
 
@@ -133,7 +137,12 @@ impl Device {
         Some(self.id.client_id()).filter(|id| !id.is_empty())
     }
 
-    fn of(mirror: &Mirror, id: &SessionId, session: &MqttSession) -> Self {
+    fn of(
+        mirror: &Mirror,
+        id: &SessionId,
+        session: &MqttSession,
+        backlogs: &BTreeMap<&str, (usize, usize)>,
+    ) -> Self {
         let online = session.online.as_ref();
         let record = session.stored.as_ref().map(|stored| &stored.record);
         let ended =
@@ -143,6 +152,11 @@ impl Device {
         for message in mirror.waiting_for(id) {
             waiting_messages += 1;
             waiting_bytes += message.content.payload.len();
+        }
+        for (count, bytes) in session.subscriptions.iter().filter_map(|(it, _)| backlogs.get(&**it))
+        {
+            waiting_messages += count;
+            waiting_bytes += bytes;
         }
         let has_qos = session.subscriptions.iter().any(|(_, it)| it.qos != QoS::AtMostOnce);
         let uses_log = has_qos && session.progress.is_some();

@@ -215,6 +215,8 @@ pub(crate) struct Accounts {
     pub(crate) subscribers: FilterIndex<AccountId>,
     /// The accounts that have a task, in the order of their turns.
     pub(crate) turns: TurnQueue<AccountId>,
+    /// The accounts whose last connection has ended.
+    pub(crate) closed: TurnQueue<AccountId>,
     /// The accounts that have a waiting connection.
     waiting: BTreeSet<AccountId>,
 }

@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::time::Timestamp;
 
 use super::records::SessionId;
-use super::work::{ITEM_NS, TurnQueue, Work};
+use super::work::{FairQueue, ITEM_NS, Work};
 
 #[derive(Debug, Default)]
 pub(crate) struct Agenda {
     /// The time at which each session is due. `by_time` holds the same entries, ordered by time.
     due: BTreeMap<SessionId, Timestamp>,
     by_time: BTreeSet<(Timestamp, SessionId)>,
-    /// The sessions whose time has come, by owner. Owners take turns, so that the wills of one large fleet do not delay
-    /// those of everybody else.
-    ready: BTreeMap<String, TurnQueue<SessionId>>,
-    owners: TurnQueue<String>,
+    /// The sessions whose time has come.
+    ready: FairQueue<SessionId>,
 }
 
 impl Agenda {
@@ -32,7 +30,7 @@ impl Agenda {
 
     /// Returns the time at which [`pop`](Self::pop) next returns a session.
     pub(crate) fn next_at(&self) -> Option<Timestamp> {
-        if self.owners.is_empty() {
+        if self.ready.is_empty() {
             self.by_time.first().map(|(at, _)| *at)
         } else {
             Some(Timestamp(0))
@@ -42,21 +40,12 @@ impl Agenda {
     pub(crate) fn pop(&mut self, now: Timestamp, work: &Work) -> Option<SessionId> {
         while let Some((_, id)) = self.by_time.first().filter(|(at, _)| *at <= now).cloned() {
             self.schedule(&id, None);
-            let owner = id.owner().to_owned();
-            self.owners.push(&owner);
-            self.ready.entry(owner).or_default().push(&id);
+            self.ready.push(id.owner(), &id);
             work.spend(ITEM_NS);
             if work.is_turn_over() {
                 break;
             }
         }
-        let owner = self.owners.pop()?;
-        let sessions = self.ready.get_mut(&owner).expect("an owner in the queue has sessions");
-        let id = sessions.pop();
-        match sessions.is_empty() {
-            true => drop(self.ready.remove(&owner)),
-            false => self.owners.push(&owner),
-        }
-        id
+        self.ready.pop()
     }
 }

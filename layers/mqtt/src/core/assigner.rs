@@ -1,207 +1,376 @@
-//! Chooses which member of a shared subscription gets a message, and moves a message whose member cannot take it.
+//! Fills the free slots of the members of shared subscriptions.
+//!
+//! A group is *served* only after something has changed for it: a member, a permission, a slot, or a new message while it
+//! has a free slot. A group that is offline or busy therefore causes no work here. Users take turns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_protocol::command::{Operation, Range};
+use quorate_protocol::command::{Operation, Range, Txn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::groups::Group;
+use super::filter_index::FilterIndex;
+use super::groups::{Group, SLOTS};
+use super::log::{Found, Search};
 use super::message::Message;
+use super::mirror::{Mirror, Update};
 use super::readers::Verdict;
 use super::records::{self, Assignment, AssignmentId, Head, SessionId};
 use super::shared::Shared;
+use super::subscriptions::Subscriptions;
 use super::topic;
-use super::work::{ITEM_NS, LOOKUP_NS};
+use super::work::{FairQueue, ITEM_NS, LOOKUP_NS, Work};
 
-/// The maximum number of members whose backlogs are compared for one message.
-const COMPARED_MAX: usize = 64;
+/// The number of operations that ends the turn of a group, and the number after which a transaction serves no further group.
+const GROUP_OPERATIONS_MAX: usize = 128;
+const OPERATIONS_MAX: usize = 192;
 
-/// The maximum number of assignments that one transaction moves or drops.
-const MOVES_MAX: usize = 256;
+/// The number of assignments without a holder at which a group waits for a reader of its parent topic.
+const UNHELD_MAX: usize = 256;
 
-/// The maximum number of groups that get one message. Gateways refuse new groups long before that, so this limit only
-/// guarantees that the router's transaction is valid.
-pub(crate) const GROUPS_PER_MESSAGE_MAX: usize = 2_048;
-
-/// The permissions of a member are being fetched, so no choice can be made yet.
-#[derive(Debug)]
-pub(crate) struct PermissionsPending;
-
-/// Builds the assignments of one router transaction.
+/// The state is valid only while the router's transactions succeed, because a search runs ahead of the stored position.
 #[derive(Debug, Default)]
-pub(crate) struct NewAssignments {
-    /// The number of assignments that the transaction gives to each member.
-    backlogs: BTreeMap<SessionId, usize>,
-    /// The number of times that the transaction drops a message for a group.
-    pub(crate) dropped: usize,
+pub(crate) struct Assigner {
+    /// The groups to serve. `turns` has the same groups, by the user who is charged for the work.
+    due: BTreeSet<Arc<str>>,
+    turns: FairQueue<Arc<str>>,
+    /// The groups that have a free slot, and no message for it.
+    idle: FilterIndex<Arc<str>>,
+    /// The groups that wait for the permissions of a member.
+    undecided: BTreeSet<Arc<str>>,
+    searches: BTreeMap<Arc<str>, Search>,
 }
 
-impl NewAssignments {
-    /// Chooses a member in each of these groups. A group gets nothing if no member can take the message.
-    pub(crate) fn choose_all(
-        &mut self,
-        message: &Message,
-        groups: Vec<Arc<str>>,
-        head: &Head,
-        shared: &mut Shared,
-    ) -> Result<Vec<Assignment>, PermissionsPending> {
-        let mut chosen = Vec::new();
-        let count = groups.len();
-        for group in groups {
-            let member = self.choose(message, &group, head, shared)?;
-            chosen.extend(member.map(|member| Assignment { member, group }));
-        }
-        self.dropped += count - chosen.len();
-        Ok(chosen)
+/// The next thing that a group waits for.
+enum Awaits {
+    Turn,
+    Message,
+    Permissions,
+    /// A change of its members or their slots.
+    Change,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Taker {
+    held: usize,
+    /// Decides a tie.
+    order: usize,
+    member: SessionId,
+    may_read_parent: bool,
+}
+
+/// The changes that one turn makes to a group.
+struct GroupTurn<'a> {
+    name: &'a Arc<str>,
+    head: &'a mut Head,
+    /// The online members that may read the group's prefix and have a free slot, the least busy first.
+    takers: BTreeSet<Taker>,
+    /// The topic `a` of the filter `a/#`, if any member may read it. It is outside the group's prefix.
+    parent: Option<&'a str>,
+    operations: Vec<Operation>,
+    dropped: usize,
+}
+
+impl Assigner {
+    pub(crate) fn new(mirror: &Mirror) -> Self {
+        let mut assigner = Self::default();
+        assigner.wake_all(mirror);
+        assigner
     }
 
-    /// Returns the member with the shortest backlog among those that may read the message. An offline member is chosen
-    /// only if no online member may read the message. If no member may read it, any offline member is chosen, because
-    /// that member may have the permission again when it returns.
-    fn choose(
-        &self,
-        message: &Message,
-        group: &str,
-        head: &Head,
-        shared: &mut Shared,
-    ) -> Result<Option<SessionId>, PermissionsPending> {
-        let Shared { mirror, readers, work, .. } = shared;
-        let Some(group) = mirror.groups.get(group) else { return Ok(None) };
-        let key = Range::Key(topic::key(mirror.prefix(), &message.content.topic));
-        let online = rotated(group, xxh3_64_with_seed(&[], head.last));
-        let candidates: [&mut dyn Iterator<Item = &SessionId>; 2] =
-            [&mut { online }, &mut group.members.iter()];
-        for members in candidates {
-            let mut is_pending = false;
-            let allowed = members.filter(|member| {
-                work.spend(3 * LOOKUP_NS);
-                let verdict = readers.verdict(member, &key);
-                is_pending |= matches!(verdict, Verdict::Unknown { .. });
-                verdict == Verdict::Allowed
-            });
-            let backlog = |member: &&SessionId| {
-                mirror.groups.backlog(member) + self.backlogs.get(*member).unwrap_or(&0)
-            };
-            match allowed.take(COMPARED_MAX).min_by_key(backlog) {
-                Some(member) => return Ok(Some(member.clone())),
-                None if is_pending => return Err(PermissionsPending),
-                None => {}
+    pub(crate) fn wake_all(&mut self, mirror: &Mirror) {
+        mirror.groups.iter().for_each(|(name, _)| self.wake(name, mirror));
+    }
+
+    /// Handles an update of the mirror.
+    pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror, work: &Work) {
+        match update {
+            Update::Logged(number, message) => {
+                for name in self.idle.find(&message.content.topic, work) {
+                    self.searches.entry(name.clone()).or_default().skip_to(*number);
+                    self.wake(&name, mirror);
+                }
             }
+            Update::Session(id) => {
+                for name in
+                    mirror.session(id).iter().flat_map(|it| it.subscriptions.shared_filters())
+                {
+                    work.spend(3 * LOOKUP_NS);
+                    self.wake(name, mirror);
+                }
+            }
+            Update::Group(name)
+            | Update::Membership(_, name)
+            | Update::Unassigned(_, name)
+            | Update::Assigned(Assignment { group: name, .. }) => self.wake(name, mirror),
+            _ => {}
         }
-        Ok(group.members.iter().find(|it| group.online.binary_search(it).is_err()).cloned())
     }
 
-    /// Returns the operation that writes an assignment of the logged message with number `message`.
-    pub(crate) fn put(
-        &mut self,
-        message: u64,
-        assignment: &Assignment,
-        head: &mut Head,
-    ) -> Operation {
-        *self.backlogs.entry(assignment.member.clone()).or_default() += 1;
-        head.last += 1;
-        records::put(AssignmentId { message, number: head.last }.key(), assignment)
+    fn wake(&mut self, name: &Arc<str>, mirror: &Mirror) {
+        if !self.due.insert(name.clone()) {
+            return;
+        }
+        self.set_idle(name, false);
+        let payer = mirror.groups.get(name).and_then(|group| {
+            let joiner = group.record.as_ref().map(|it| &it.joiner);
+            rotated(group, name, mirror.log.last()).next().or(joiner)
+        });
+        self.turns.push(payer.map_or("", SessionId::owner), name);
     }
-}
 
-/// Checks the existing assignments, in passes over all of them. A new pass follows each change that could invalidate
-/// an assignment.
-#[derive(Debug, Default)]
-pub(crate) struct Reviewer {
-    reviewed_through: u64,
-    needs_new_pass: bool,
-}
-
-impl Reviewer {
-    /// Notes that members, their connections or their permissions have changed.
-    pub(crate) fn invalidate(&mut self) {
-        self.needs_new_pass = true;
+    fn set_idle(&mut self, name: &Arc<str>, is_idle: bool) {
+        if let Some(filter) = topic::shared_filter(name) {
+            self.idle.set(&filter.into(), name, is_idle);
+        }
     }
 
     pub(crate) fn has_work(&self, shared: &Shared) -> bool {
-        let after = if self.needs_new_pass { 0 } else { self.reviewed_through };
-        shared.mirror.groups.after(after).is_some() && !shared.readers.is_fetching()
+        let may_decide = !self.undecided.is_empty() && !shared.readers.is_fetching();
+        may_decide || !self.due.is_empty()
     }
 
-    /// Adds the operations that move or drop invalid assignments. Runs for one turn.
-    pub(crate) fn review(
+    /// Serves groups for one turn. Returns the number of messages that the operations drop.
+    pub(crate) fn assign(
         &mut self,
-        new: &mut NewAssignments,
         head: &mut Head,
         operations: &mut Vec<Operation>,
         shared: &mut Shared,
-    ) {
-        if self.needs_new_pass && shared.mirror.groups.after(self.reviewed_through).is_none() {
-            *self = Self::default();
+    ) -> usize {
+        if !shared.readers.is_fetching() {
+            std::mem::take(&mut self.undecided).iter().for_each(|it| self.wake(it, &shared.mirror));
         }
-        let mut moves = 0;
-        while let Some((id, old)) = shared.mirror.groups.after(self.reviewed_through).cloned() {
-            shared.work.spend(ITEM_NS);
-            let Ok(member) = review(id, &old, new, head, shared) else { return };
-            if member.as_ref() != Some(&old.member) {
-                // Write the new assignment first. A feed can stop within a revision, and a message without an
-                // assignment looks like garbage.
-                let moved = member.map(|member| Assignment { member, group: old.group });
-                new.dropped += usize::from(moved.is_none());
-                operations.extend(moved.map(|it| new.put(id.message, &it, head)));
-                operations.push(records::delete(Range::Key(id.key())));
-                // The transaction may fail.
-                self.needs_new_pass = true;
-                moves += 1;
+        let full = operations.len() + OPERATIONS_MAX;
+        let mut dropped = 0;
+        // A group is served once, because the mirror does not show this transaction yet.
+        let mut unfinished = Vec::new();
+        while let Some(name) = self.turns.pop() {
+            self.due.remove(&name);
+            let mut turn = GroupTurn {
+                name: &name,
+                head,
+                takers: BTreeSet::new(),
+                parent: None,
+                operations: Vec::new(),
+                dropped: 0,
+            };
+            let awaits = turn.serve(self.searches.entry(name.clone()).or_default(), shared);
+            shared.work.spend(ITEM_NS * (1 + turn.operations.len() as u64));
+            operations.append(&mut turn.operations);
+            dropped += turn.dropped;
+            match awaits {
+                Awaits::Turn => unfinished.push(name),
+                Awaits::Message => self.set_idle(&name, true),
+                Awaits::Permissions => drop(self.undecided.insert(name)),
+                Awaits::Change if shared.mirror.groups.get(&name).is_none() => {
+                    drop(self.searches.remove(&name));
+                }
+                Awaits::Change => {}
             }
-            self.reviewed_through = id.number;
-            if moves >= MOVES_MAX || shared.work.is_turn_over() {
-                return;
+            if operations.len() >= full || shared.work.is_turn_over() {
+                break;
             }
         }
+        unfinished.iter().for_each(|name| self.wake(name, &shared.mirror));
+        dropped
     }
 }
 
-/// Returns the member that should have an assignment now, or `None` if the group has nobody who can take it.
-fn review(
-    id: AssignmentId,
-    old: &Assignment,
-    new: &NewAssignments,
-    head: &Head,
-    shared: &mut Shared,
-) -> Result<Option<SessionId>, PermissionsPending> {
-    let mirror = &shared.mirror;
-    let Some(message) = mirror.log.get(id.message).cloned() else { return Ok(None) };
-    let Some(group) = mirror.groups.get(&old.group) else { return Ok(None) };
-    let key = Range::Key(topic::key(mirror.prefix(), &message.content.topic));
-    let can_take = match shared.readers.verdict(&old.member, &key) {
-        Verdict::Allowed => group.members.contains(&old.member),
-        Verdict::Denied => false,
-        Verdict::Unknown { .. } => return Err(PermissionsPending),
-    };
-    let has_no_better = group.online.is_empty() || group.online.binary_search(&old.member).is_ok();
-    if can_take && has_no_better {
-        return Ok(Some(old.member.clone()));
+impl GroupTurn<'_> {
+    fn serve(&mut self, search: &mut Search, shared: &mut Shared) -> Awaits {
+        let Shared { mirror, readers, work, .. } = shared;
+        let Some(group) = mirror.groups.get(self.name) else { return Awaits::Change };
+        if group.members.is_empty() {
+            return self.remove(group, search, mirror, work);
+        }
+        work.spend((group.online.len() + group.held.len()) as u64 * 3 * LOOKUP_NS);
+        let keys = topic::keys_of_group(mirror.prefix(), self.name);
+        let parent = topic::shared_filter(self.name).and_then(|it| it.strip_suffix("/#"));
+        let parent_key = Range::Key(topic::key(mirror.prefix(), parent.unwrap_or_default()));
+        for member in group.members.iter().take_while(|_| parent.is_some()) {
+            work.spend(2 * LOOKUP_NS);
+            match readers.verdict(member, &parent_key) {
+                Verdict::Unknown { .. } => return Awaits::Permissions,
+                Verdict::Denied => {}
+                Verdict::Allowed => {
+                    self.parent = parent;
+                    break;
+                }
+            }
+        }
+        let mut able = BTreeSet::new();
+        for (order, member) in rotated(group, self.name, self.head.last).enumerate() {
+            match readers.verdict(member, &keys) {
+                Verdict::Unknown { .. } => return Awaits::Permissions,
+                Verdict::Denied => continue,
+                Verdict::Allowed => able.insert(member),
+            };
+            let held = group.held.get(&Some(member.clone())).map_or(0, BTreeSet::len);
+            let may_read_parent = readers.verdict(member, &parent_key) == Verdict::Allowed;
+            self.offer(Taker { held, order, member: member.clone(), may_read_parent });
+        }
+        for (holder, held) in &group.held {
+            if holder.as_ref().is_none_or(|it| !able.contains(it)) {
+                // An offline member keeps its messages for its return. Any other connection would wait behind them.
+                let is_offline = |it| group.members.contains(it) && !group.is_online(it);
+                self.hand_over(held, holder.as_ref().is_none_or(is_offline), mirror);
+            }
+        }
+        self.pull(group, search, mirror, work)
     }
-    let chosen = new.choose(&message, &old.group, head, shared)?;
-    let is_online = |id| shared.mirror.session(id).is_some_and(|it| it.online.is_some());
-    let should_stay = can_take && !chosen.as_ref().is_some_and(is_online);
-    Ok(if should_stay { Some(old.member.clone()) } else { chosen })
+
+    /// Drops the assignments and the backlog of a group without members, and then the group, unless somebody joins first.
+    fn remove(
+        &mut self,
+        group: &Group,
+        search: &mut Search,
+        mirror: &Mirror,
+        work: &Work,
+    ) -> Awaits {
+        let held = group.held.values().flatten().take(GROUP_OPERATIONS_MAX);
+        self.operations.extend(held.map(|id| records::delete(Range::Key(id.key()))));
+        self.dropped = self.operations.len();
+        let Some((record, since)) = group.record.as_ref().zip(group.since()) else {
+            return Awaits::Change;
+        };
+        if self.is_full() {
+            return Awaits::Change;
+        }
+        let wanted = Subscriptions::of_group(self.name, since);
+        let mut position = group.position;
+        let is_drained = loop {
+            position = match search.next(&mirror.log, (&wanted, 0), position, work) {
+                Found::Message(number) => number,
+                Found::Nothing => break true,
+                Found::Unfinished => break false,
+            };
+            self.dropped +=
+                usize::from(mirror.log.get(position).is_some_and(|it| it.place.revision > since));
+            if work.is_turn_over() {
+                break false;
+            }
+        };
+        let moved = (position > group.position)
+            .then(|| records::put(records::position_key(self.name), &position));
+        if !is_drained {
+            self.operations.extend(moved);
+            return Awaits::Turn;
+        }
+        let keys = [records::group_key(self.name), records::position_key(self.name)];
+        let compares = vec![records::unchanged(keys[0].clone(), record.joined_at)];
+        let then = keys.map(|key| records::delete(Range::Key(key))).into();
+        self.operations.push(Operation::Txn(Box::new(Txn {
+            compares,
+            then,
+            otherwise: Vec::from_iter(moved),
+        })));
+        Awaits::Change
+    }
+
+    /// Moves assignments to free slots. Unless they `may_stay`, the others are left without a holder.
+    fn hand_over(&mut self, held: &BTreeSet<AssignmentId>, may_stay: bool, mirror: &Mirror) {
+        for id in held {
+            if self.is_full() || (may_stay && self.takers.is_empty()) {
+                return;
+            }
+            let taker = self.taker_for(id.message, mirror);
+            if may_stay && taker.is_none() {
+                continue;
+            }
+            // The new assignment comes first. A feed can stop within a revision, and the message would look unneeded.
+            self.put(id.message, taker);
+            self.operations.push(records::delete(Range::Key(id.key())));
+        }
+    }
+
+    /// Fills the free slots with the messages that follow the group's position.
+    fn pull(&mut self, group: &Group, search: &mut Search, mirror: &Mirror, work: &Work) -> Awaits {
+        let Some(since) = group.since() else { return Awaits::Change };
+        let wanted = Subscriptions::of_group(self.name, since);
+        let mut position = group.position;
+        let mut unheld = group.held.get(&None).map_or(0, BTreeSet::len);
+        let awaits = loop {
+            if self.takers.is_empty() || self.is_full() {
+                break Awaits::Change;
+            }
+            let next = match search.next(&mirror.log, (&wanted, 0), position, work) {
+                Found::Message(number) => number,
+                Found::Nothing => break Awaits::Message,
+                Found::Unfinished => break Awaits::Turn,
+            };
+            let is_wanted = mirror.log.get(next).is_some_and(|it| it.place.revision > since);
+            if is_wanted {
+                let taker = self.taker_for(next, mirror);
+                if taker.is_none() && unheld >= UNHELD_MAX {
+                    break Awaits::Change;
+                }
+                unheld += usize::from(taker.is_none());
+                self.put(next, taker);
+            }
+            position = next;
+            if !is_wanted && work.is_turn_over() {
+                break Awaits::Turn;
+            }
+        };
+        if position > group.position {
+            self.operations.push(records::put(records::position_key(self.name), &position));
+        }
+        awaits
+    }
+
+    fn taker_for(&self, message: u64, mirror: &Mirror) -> Option<Taker> {
+        let is_parent =
+            mirror.log.get(message).is_some_and(|it| Some(&*it.content.topic) == self.parent);
+        self.takers.iter().find(|it| it.may_read_parent || !is_parent).cloned()
+    }
+
+    fn put(&mut self, message: u64, taker: Option<Taker>) {
+        let member = taker.as_ref().map(|it| it.member.clone());
+        if let Some(taker) = taker {
+            self.takers.remove(&taker);
+            self.offer(Taker { held: taker.held + 1, ..taker });
+        }
+        self.head.last += 1;
+        let key = AssignmentId { message, number: self.head.last }.key();
+        self.operations.push(records::put(key, &Assignment { member, group: self.name.clone() }));
+    }
+
+    fn offer(&mut self, taker: Taker) {
+        if taker.held < SLOTS {
+            self.takers.insert(taker);
+        }
+    }
+
+    /// The group gets its next turn when the mirror shows these operations.
+    fn is_full(&self) -> bool {
+        self.operations.len() >= GROUP_OPERATIONS_MAX
+    }
 }
 
 /// Returns the online member of a group that gets a message of QoS 0. Every gateway has the same mirror when it sees
 /// the message, and therefore picks the same member.
 pub(crate) fn pick_online(message: &Message, name: &str, shared: &mut Shared) -> Option<SessionId> {
     let Shared { mirror, readers, work, .. } = shared;
+    work.spend(LOOKUP_NS);
+    let group = mirror.groups.get(name).filter(|it| !it.online.is_empty())?;
     let key = Range::Key(topic::key(mirror.prefix(), &message.content.topic));
+    let keys = [topic::keys_of_group(mirror.prefix(), name), key];
     let seed = message.place.revision.0.rotate_left(32) ^ message.place.index;
-    let mut members = rotated(mirror.groups.get(name)?, xxh3_64_with_seed(name.as_bytes(), seed));
     let may_read = |member: &&SessionId| {
         work.spend(3 * LOOKUP_NS);
-        let verdict = readers.verdict(member, &key);
-        matches!(verdict, Verdict::Allowed | Verdict::Unknown { was_denied: false })
+        let mut verdicts = keys.iter().map(|it| readers.verdict(member, it));
+        verdicts.all(|it| matches!(it, Verdict::Allowed | Verdict::Unknown { was_denied: false }))
     };
-    members.find(may_read).cloned()
+    rotated(group, name, seed).find(may_read).cloned()
 }
 
-/// Returns the online members, starting with the one that `hash` selects.
-fn rotated(group: &Group, hash: u64) -> impl Iterator<Item = &SessionId> {
+/// Returns the online members, starting with the one that `seed` selects.
+fn rotated<'a>(
+    group: &'a Group,
+    name: &str,
+    seed: u64,
+) -> impl Iterator<Item = &'a SessionId> + use<'a> {
+    let hash = xxh3_64_with_seed(name.as_bytes(), seed);
     let first = hash.checked_rem(group.online.len() as u64).unwrap_or(0);
     let (before, from) = group.online.split_at(first as usize);
     from.iter().chain(before)

@@ -24,7 +24,7 @@ use super::io::{
 use super::message::Message;
 use super::mirror::{Mirror, Update};
 use super::readers::Readers;
-use super::records::{self, SessionId, SessionPart};
+use super::records::{self, Assignment, SessionId, SessionPart};
 use super::router::Router;
 use super::shared::{Shared, before};
 use super::shedder::Shedder;
@@ -130,6 +130,7 @@ impl Broker {
                 self.note_access_change(access_changed);
             }
             Input::Reply(caller, outcome) => self.reply(caller, outcome),
+            Input::CursorLags => self.router.is_cursor_due = true,
             Input::Limits(limits) => {
                 self.shared.limits = limits;
                 self.shared.accounts.end_waiting();
@@ -155,6 +156,7 @@ impl Broker {
         {
             self.run_turn(&account);
         }
+        self.shared.remove_closed_accounts();
         self.fetch_permissions();
         self.router.advance(&mut self.shared);
         self.shared.effects.extend(self.shared.readers.fetch().map(Effect::Call));
@@ -210,13 +212,14 @@ impl Broker {
         let mirror = &self.shared.mirror;
         let head = mirror.head().copied().unwrap_or_default();
         let (log_messages, log_bytes) = mirror.log_size();
+        let ends = mirror.unrouted().front().zip(mirror.unrouted().back());
         Gauges {
             connections: self.connections.len(),
             queued_bytes: mirror.queued_bytes(),
             is_router: self.router.is_elected(),
             sessions: mirror.sessions().len(),
             unrouted: mirror.unrouted().len(),
-            oldest_unrouted: mirror.unrouted().front().map(|message| message.place.revision),
+            unrouted_revisions: ends.map(|(first, last)| [first, last].map(|it| it.place.revision)),
             log_messages,
             log_bytes,
             log_bytes_max: self.shared.limits.log_bytes_max as u64,
@@ -277,7 +280,7 @@ impl Broker {
     fn note_access_change(&mut self, revision: Revision) {
         if revision > self.shared.readers.access_changed {
             self.shared.readers.invalidate(revision);
-            self.router.access_changed();
+            self.router.access_changed(&self.shared.mirror);
             let open =
                 self.connections.iter().filter(|(_, entry)| entry.connection.needs_permissions());
             self.shared.awaiting_permissions.extend(open.map(|(id, _)| *id));
@@ -291,7 +294,7 @@ impl Broker {
         while let Some(change) = self.changes.pop_front() {
             let revision = change.revision;
             if let Some(update) = self.shared.mirror.apply(change, &self.shared.work) {
-                self.router.note(&update, &self.shared.mirror);
+                self.router.note(&update, &self.shared);
                 self.distribute(update, revision);
             }
             if self.shared.work.is_turn_over() {
@@ -330,8 +333,8 @@ impl Broker {
                     shared.push_offer(&account, revision, OfferKind::Logged(number, topic));
                 }
             }
-            Update::Membership(member) => shared.readers.follow(&member),
-            Update::Assigned(member) => {
+            Update::Membership(member, _) => shared.readers.follow(&member),
+            Update::Assigned(Assignment { member: Some(member), .. }) => {
                 if let Some(owner) = self.owners.get(&member) {
                     self.wake(owner.current);
                 }
@@ -349,7 +352,7 @@ impl Broker {
     /// Offers a message of QoS 0 to the chosen member of each group, if that member is connected to this gateway.
     fn distribute_to_groups(&mut self, message: &Arc<Message>) {
         let shared = &mut self.shared;
-        for group in shared.mirror.groups.matching(&message.content.topic, &shared.work) {
+        for group in shared.mirror.groups.index.find(&message.content.topic, &shared.work) {
             let member = assigner::pick_online(message, &group, shared);
             let online = member.and_then(|it| shared.mirror.session(&it)?.online.as_ref());
             let local = online.filter(|online| online.lease == shared.lease);

@@ -96,7 +96,8 @@ pub struct Gauges {
     pub sessions: usize,
     /// Messages that wait for the router.
     pub unrouted: usize,
-    pub oldest_unrouted: Option<quorate_protocol::ids::Revision>,
+    /// The revisions of the first and the last of them.
+    pub unrouted_revisions: Option<[quorate_protocol::ids::Revision; 2]>,
     pub log_messages: usize,
     pub log_bytes: usize,
     pub log_bytes_max: u64,

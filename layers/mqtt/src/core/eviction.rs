@@ -22,6 +22,7 @@ use quorate_protocol::time::Timestamp;
 
 use super::message::Message;
 use super::readers::Verdict;
+use super::recipients::{Recipient, filters_of, next_recipient};
 use super::records::SessionId;
 use super::shared::Shared;
 use super::topic;
@@ -35,8 +36,7 @@ pub(crate) struct Eviction {
     stage: Stage,
     /// The size that the ranked messages must not exceed in the end.
     target_bytes: usize,
-    /// The last number that the eviction considers: that of the head. The feed can stop within a router's transaction,
-    /// and a message whose assignments have not arrived yet would look unneeded.
+    /// The last number that the eviction considers.
     newest: u64,
     /// Messages published at or before this time are too old.
     too_old: Timestamp,
@@ -80,7 +80,7 @@ enum Stage {
     /// Find the owners that lose the chosen messages after this number.
     FindOwners(u64),
     /// Find the sessions that lose messages, filter by filter. Holds the last examined session.
-    FindSessions(Option<SessionId>),
+    FindSessions(Option<Recipient>),
     Done,
 }
 
@@ -99,7 +99,7 @@ struct FilterNeeds {
     /// The needs, by the index of their owner.
     needs: BTreeMap<usize, Need>,
     /// The last session in the summary, and whether the summary is complete.
-    after: Option<SessionId>,
+    after: Option<Recipient>,
     is_complete: bool,
     /// The topic to which each `may_read` refers. Empty if some of them are only assumed.
     topic: ByteString,
@@ -122,7 +122,7 @@ impl Eviction {
     /// does not reach its limit again immediately.
     pub(crate) fn new(shared: &Shared) -> Self {
         let limits = shared.limits;
-        let newest = shared.mirror.head().map_or(0, |head| head.last);
+        let newest = shared.mirror.log.last();
         let is_too_large = shared.mirror.log_size().1 > limits.log_bytes_max;
         Self {
             stage: match is_too_large {
@@ -194,7 +194,7 @@ impl Eviction {
         let groups = &shared.mirror.groups;
         for assignment in groups.of_messages(number..=number) {
             shared.work.spend(3 * LOOKUP_NS);
-            owners.push(self.index_of(&assignment.member));
+            owners.extend(groups.answering_for(assignment).map(|it| self.index_of(it)));
         }
         let bytes = message.content.bytes() + groups.bytes_for(number);
         let mut depth = UNPROTECTED;
@@ -248,34 +248,37 @@ impl Eviction {
         if self.visit_needs(number, &message, shared, lose).is_none() {
             return Stage::FindOwners(after);
         }
-        for assignment in shared.mirror.groups.of_messages(number..=number) {
+        let groups = &shared.mirror.groups;
+        // A group also keeps its messages for members that have not joined yet, or that may not read them now.
+        is_lost = is_lost
+            || groups.getting(&message, &shared.work).any(|(position, _)| position < number);
+        for assignment in groups.of_messages(number..=number) {
             shared.work.spend(LOOKUP_NS);
-            self.outcome.losers.insert(assignment.member.clone());
+            self.outcome.losers.extend(groups.answering_for(assignment).cloned());
             is_lost = true;
         }
         self.outcome.messages.insert(number, is_lost);
         Stage::FindOwners(number)
     }
 
-    fn find_sessions(&mut self, after: Option<&SessionId>, shared: &Shared) -> Stage {
+    fn find_sessions(&mut self, after: Option<&Recipient>, shared: &Shared) -> Stage {
         let mirror = &shared.mirror;
         let Some((filter, summary)) = self.filters.first_key_value() else { return Stage::Done };
         let has_loss = after.is_some() || summary.needs.values().any(|need| need.lost.is_some());
-        let next = mirror.subscribers.next_subscriber(filter, after).filter(|_| has_loss);
-        let Some((id, session)) = next.and_then(|id| Some((id, mirror.session(id)?))) else {
+        let Some(next) = next_recipient(mirror, filter, after).filter(|_| has_loss) else {
             self.filters.pop_first();
             return Stage::FindSessions(None);
         };
         shared.work.spend(ITEM_NS);
+        let id = &next.session;
         let need = self.owners.get(id.owner()).and_then(|owner| summary.needs.get(owner));
         if let Some((number, revision)) = need.and_then(|need| need.lost) {
-            let since = session.subscriptions.logged_since(filter);
-            let is_hit = session.position() < number && since.is_some_and(|it| it < revision);
-            if is_hit && !session.has_lost() {
+            let is_hit = next.position < number && next.since < revision;
+            if is_hit && mirror.session(id).is_some_and(|it| !it.has_lost()) {
                 self.outcome.losers.insert(id.clone());
             }
         }
-        Stage::FindSessions(Some(id.clone()))
+        Stage::FindSessions(Some(next))
     }
 
     /// Calls `visit` for each owner that needs a message through a filter and may read it. A user whose permissions
@@ -288,11 +291,11 @@ impl Eviction {
         mut visit: impl FnMut(usize, &mut Need),
     ) -> Option<()> {
         let name = &message.content.topic;
-        let matching = shared.mirror.subscribers.matching(name, &shared.work);
-        for (filter, _) in &matching {
+        let matching = filters_of(&shared.mirror, name, &shared.work);
+        for filter in &matching {
             self.summarise(filter, shared)?;
         }
-        for (filter, _) in matching {
+        for filter in matching {
             let summary = self.filters.get_mut(filter).expect("`summarise` has added it");
             if summary.topic != *name {
                 summary.topic = name.clone();
@@ -324,17 +327,14 @@ impl Eviction {
             if summary.is_complete {
                 return Some(());
             }
-            let next = mirror.subscribers.next_subscriber(filter, summary.after.as_ref());
-            summary.after = next.cloned();
-            summary.is_complete = next.is_none();
-            let Some((id, session)) = next.and_then(|id| Some((id, mirror.session(id)?))) else {
+            summary.after = next_recipient(mirror, filter, summary.after.as_ref());
+            summary.is_complete = summary.after.is_none();
+            let Some(Recipient { session, position, since, .. }) = summary.after.clone() else {
                 continue;
             };
-            let position = session.position();
-            let since = session.subscriptions.logged_since(filter).expect("it is in the index");
-            let owner = self.index_of(id);
+            let owner = self.index_of(&session);
             let needs = &mut self.filters.get_mut(filter).expect("it was added above").needs;
-            let new = Need { session: id.clone(), position, since, may_read: true, lost: None };
+            let new = Need { session, position, since, may_read: true, lost: None };
             let need = needs.entry(owner).or_insert(new);
             need.position = need.position.min(position);
             need.since = need.since.min(since);

@@ -1,108 +1,173 @@
-//! A gateway's copy of the shared subscriptions: the members of each group, and the messages assigned to them.
+//! A gateway's copy of the shared subscriptions: the members of each group, its position, and its assignments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use quorate_protocol::ids::Revision;
+
 use super::filter_index::FilterIndex;
+use super::message::Message;
 use super::records::{Assignment, AssignmentId, SessionId};
 use super::topic;
 use super::work::{LOOKUP_NS, Work};
 
-/// The approximate memory used by an assignment, excluding its filter.
-pub(crate) const ASSIGNMENT_BYTES: usize = 400;
+/// The number of assignments that one member can have in one group.
+pub(crate) const SLOTS: usize = 32;
 
-/// The sessions that share one subscription. A group always has a member.
+/// The approximate memory used by an assignment, excluding its filter.
+const ASSIGNMENT_BYTES: usize = 400;
+
+/// The sessions that share one subscription.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
+    pub(crate) record: Option<GroupRecord>,
+    /// All of the group's messages up to this number have been assigned.
+    pub(crate) position: u64,
     pub(crate) members: BTreeSet<SessionId>,
     /// The members that are online, sorted.
     pub(crate) online: Vec<SessionId>,
+    /// The assignments by their holder, who may have left the group. No set is empty.
+    pub(crate) held: BTreeMap<Option<SessionId>, BTreeSet<AssignmentId>>,
+}
+
+/// The record that each joining member writes. The router deletes it after the last member has left.
+#[derive(Debug)]
+pub(crate) struct GroupRecord {
+    /// The revision that created the record. The group gets the later messages.
+    pub(crate) since: Revision,
+    /// The last session that has joined, and the revision at which it did.
+    pub(crate) joiner: SessionId,
+    pub(crate) joined_at: Revision,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     /// The groups, by their full filter.
     groups: BTreeMap<Arc<str>, Group>,
-    index: FilterIndex<Arc<str>>,
+    pub(crate) index: FilterIndex<Arc<str>>,
     /// The assignments by their own number. `by_message` and `by_member` list the same assignments.
     assignments: BTreeMap<u64, (AssignmentId, Assignment)>,
     by_message: BTreeSet<AssignmentId>,
-    by_member: BTreeMap<SessionId, BTreeSet<u64>>,
+    by_member: BTreeSet<(SessionId, u64)>,
     bytes: usize,
 }
 
+impl Group {
+    pub(crate) fn since(&self) -> Option<Revision> {
+        self.record.as_ref().map(|it| it.since)
+    }
+
+    pub(crate) fn is_online(&self, member: &SessionId) -> bool {
+        self.online.binary_search(member).is_ok()
+    }
+
+    fn set_online(&mut self, member: &SessionId, is_online: bool) {
+        match self.online.binary_search(member) {
+            Err(at) if is_online => self.online.insert(at, member.clone()),
+            Ok(at) if !is_online => drop(self.online.remove(at)),
+            _ => {}
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.record.is_none() && self.members.is_empty() && self.held.is_empty()
+    }
+}
+
 impl Groups {
-    /// Adds a member to a group, or updates whether the member is online.
-    pub(crate) fn join(&mut self, name: &Arc<str>, member: &SessionId, is_online: bool) {
+    /// Changes a group, which exists as long as one of its keys does.
+    pub(crate) fn change(&mut self, name: &Arc<str>, change: impl FnOnce(&mut Group)) {
         let Some(filter) = topic::shared_filter(name) else { return };
         let group = self.groups.entry(name.clone()).or_insert_with(|| {
             self.index.set(&filter.into(), name, true);
             Group::default()
         });
-        group.members.insert(member.clone());
-        match group.online.binary_search(member) {
-            Err(at) if is_online => group.online.insert(at, member.clone()),
-            Ok(at) if !is_online => drop(group.online.remove(at)),
-            _ => {}
-        }
-    }
-
-    pub(crate) fn leave(&mut self, name: &str, member: &SessionId) {
-        let Some(group) = self.groups.get_mut(name) else { return };
-        group.members.remove(member);
-        if let Ok(at) = group.online.binary_search(member) {
-            group.online.remove(at);
-        }
-        if let Some(filter) = topic::shared_filter(name).filter(|_| group.members.is_empty()) {
+        change(group);
+        if group.is_empty() {
             self.groups.remove(name);
-            self.index.set(&filter.into(), &name.into(), false);
+            self.index.set(&filter.into(), name, false);
         }
     }
 
-    /// Returns the number of groups.
-    pub(crate) fn len(&self) -> usize {
-        self.groups.len()
+    /// Adds a member to a group, or updates whether the member is online.
+    pub(crate) fn join(&mut self, name: &Arc<str>, member: &SessionId, is_online: bool) {
+        self.change(name, |group| {
+            group.members.insert(member.clone());
+            group.set_online(member, is_online);
+        });
+    }
+
+    pub(crate) fn leave(&mut self, name: &Arc<str>, member: &SessionId) {
+        self.change(name, |group| {
+            group.members.remove(member);
+            group.set_online(member, false);
+        });
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &Group)> {
+        self.groups.iter()
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Group> {
         self.groups.get(name)
     }
 
-    /// Returns the number of groups in which the user of this session has a member.
+    /// Returns the number of groups in which the user of this session has a member. A group without members counts for
+    /// its last joiner, so that nobody can create groups faster than the router deletes them.
     pub(crate) fn count_of_user(&self, session: &SessionId, work: &Work) -> usize {
         work.spend(self.groups.len() as u64 * LOOKUP_NS);
         let first = session.first_of_user();
         let has_user = |group: &&Group| {
-            group.members.range(&first..).next().is_some_and(|it| it.user() == session.user())
+            let found = match group.members.is_empty() {
+                true => group.record.as_ref().map(|it| &it.joiner),
+                false => group.members.range(&first..).next(),
+            };
+            found.is_some_and(|it| it.user() == session.user())
         };
         self.groups.values().filter(has_user).count()
     }
 
-    /// Returns the names of the groups whose filter matches a topic.
-    pub(crate) fn matching(&self, topic: &str, work: &Work) -> Vec<Arc<str>> {
-        self.index.find(topic, work)
+    /// Returns the groups that get a message of QoS 1 or 2, with their positions.
+    pub(crate) fn getting<'a>(
+        &'a self,
+        message: &'a Message,
+        work: &'a Work,
+    ) -> impl Iterator<Item = (u64, &'a Arc<str>)> {
+        let sets = self.index.matching(&message.content.topic, work);
+        sets.into_iter().flat_map(|(_, names)| names).filter_map(|name| {
+            work.spend(LOOKUP_NS);
+            let group = &self.groups[name];
+            (group.since()? < message.place.revision).then_some((group.position, name))
+        })
     }
 
-    /// Adds an assignment, and returns its member.
-    pub(crate) fn assign(&mut self, id: AssignmentId, assignment: Assignment) -> SessionId {
-        let member = assignment.member.clone();
+    pub(crate) fn assign(&mut self, id: AssignmentId, assignment: Assignment) {
+        let Assignment { member, group } = &assignment;
+        self.change(group, |it| it.held.entry(member.clone()).or_default().extend([id]));
         self.bytes += bytes_of(&assignment);
         self.by_message.insert(id);
-        self.by_member.entry(member.clone()).or_default().insert(id.number);
+        self.by_member.extend(member.clone().map(|member| (member, id.number)));
         self.assignments.insert(id.number, (id, assignment));
-        member
     }
 
-    pub(crate) fn unassign(&mut self, id: AssignmentId) {
-        let Some((id, assignment)) = self.assignments.remove(&id.number) else { return };
+    /// Removes an assignment, and returns its group.
+    pub(crate) fn unassign(&mut self, id: AssignmentId) -> Option<Arc<str>> {
+        let (id, assignment) = self.assignments.remove(&id.number)?;
         self.bytes -= bytes_of(&assignment);
         self.by_message.remove(&id);
-        let numbers = self.by_member.get_mut(&assignment.member).expect("`assign` has added it");
-        numbers.remove(&id.number);
-        if numbers.is_empty() {
-            self.by_member.remove(&assignment.member);
+        let Assignment { member, group } = assignment;
+        self.change(&group, |group| {
+            let held = group.held.get_mut(&member).expect("`assign` has added it");
+            held.remove(&id);
+            if held.is_empty() {
+                group.held.remove(&member);
+            }
+        });
+        if let Some(member) = member {
+            self.by_member.remove(&(member, id.number));
         }
+        Some(group)
     }
 
     /// Returns the accounted size of all assignments.
@@ -115,24 +180,14 @@ impl Groups {
         self.of_messages(message..=message).map(bytes_of).sum()
     }
 
-    /// Returns the first assignment whose own number is above `number`.
-    pub(crate) fn after(&self, number: u64) -> Option<&(AssignmentId, Assignment)> {
-        self.assignments.range(number + 1..).next().map(|(_, entry)| entry)
-    }
-
     /// Returns a member's assignments whose own numbers are above `after`, in order.
     pub(crate) fn assigned_to<'a>(
         &'a self,
         member: &SessionId,
         after: u64,
     ) -> impl Iterator<Item = &'a (AssignmentId, Assignment)> + use<'a> {
-        let numbers = self.by_member.get(member).into_iter();
-        numbers.flat_map(move |it| it.range(after + 1..)).map(|number| &self.assignments[number])
-    }
-
-    /// Returns the number of a member's assignments.
-    pub(crate) fn backlog(&self, member: &SessionId) -> usize {
-        self.by_member.get(member).map_or(0, BTreeSet::len)
+        let own = self.by_member.range((member.clone(), after + 1)..=(member.clone(), u64::MAX));
+        own.map(|(_, number)| &self.assignments[number])
     }
 
     /// Returns the assignments of the logged messages with these numbers.
@@ -143,6 +198,11 @@ impl Groups {
         let first = AssignmentId { message: *messages.start(), number: 0 };
         let last = AssignmentId { message: *messages.end(), number: u64::MAX };
         self.by_message.range(first..=last).map(|id| &self.assignments[&id.number].1)
+    }
+
+    /// Returns the session for which an assignment counts in a full log: its holder, or else any member of its group.
+    pub(crate) fn answering_for<'a>(&'a self, assignment: &'a Assignment) -> Option<&'a SessionId> {
+        assignment.member.as_ref().or_else(|| self.get(&assignment.group)?.members.first())
     }
 
     pub(crate) fn is_assigned(&self, message: u64) -> bool {

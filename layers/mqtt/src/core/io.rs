@@ -87,6 +87,8 @@ pub enum Input {
     Reply(Requester, Result<Reply, Failure>),
     /// The settings have changed.
     Limits(Limits),
+    /// Much of the history follows the router's cursor. The feed does not show the size of other keys' changes.
+    CursorLags,
 }
 
 #[derive(Debug)]

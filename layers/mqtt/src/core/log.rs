@@ -75,6 +75,23 @@ impl Log {
         later.next().map(|(number, message)| (*number, message))
     }
 
+    /// Returns all messages of a session that follow its position. `own` is the session's publisher hash.
+    pub(crate) fn all_for(
+        &self,
+        (subscriptions, own): (&Subscriptions, u64),
+        mut after: u64,
+    ) -> Vec<(u64, &Message)> {
+        let work = Work::default();
+        let mut search = Search::default();
+        let mut all = Vec::new();
+        while let Found::Message(number) = search.next(self, (subscriptions, own), after, &work) {
+            let message = self.get(number).filter(|it| subscriptions.need_logged(it, own, &work));
+            all.extend(message.map(|it| (number, &**it)));
+            after = number;
+        }
+        all
+    }
+
     /// Returns the last message before a number.
     pub(crate) fn before(&self, number: u64) -> Option<(u64, &Arc<Message>)> {
         self.messages.range(..number).next_back().map(|(number, message)| (*number, message))
@@ -124,6 +141,11 @@ struct Stem {
 }
 
 impl Search {
+    /// Continues a search that has found nothing, because no message before `number` has matched since then.
+    pub(crate) fn skip_to(&mut self, number: u64) {
+        self.covered = self.covered.max(number.saturating_sub(1));
+    }
+
     /// Finds the session's first message after number `after`. `own` is the session's publisher hash.
     pub(crate) fn next(
         &mut self,

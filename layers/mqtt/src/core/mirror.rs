@@ -19,19 +19,19 @@ use rmqtt_codec::types::QoS;
 use serde::de::DeserializeOwned;
 
 use super::filter_index::{FilterIndex, Shape, Tally};
-use super::groups::Groups;
-use super::log::{Found, Log, Search};
+use super::groups::{GroupRecord, Groups};
+use super::log::Log;
 use super::message::{Content, Message, Meta, Place};
 use super::records::{
-    self, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart, SessionRecord,
-    Unconfirmed,
+    self, Assignment, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart,
+    SessionRecord, Unconfirmed,
 };
 use super::subscriptions::{Subscription, Subscriptions};
 use super::topic;
 use super::usage::Usage;
 use super::work::{ITEM_NS, LOOKUP_NS, TEXT_BYTE_NS, Work};
 
-/// The maximum size of the messages that wait for the router. Beyond it, gateways accept no publishes.
+/// The size of the messages that wait for the router at which it is far behind.
 const UNROUTED_BYTES_MAX: usize = 8 << 20;
 
 /// The maximum number of sessions that are examined to decide whether a message belongs in the log. If there are more
@@ -109,9 +109,11 @@ pub(crate) enum Update {
     /// A message has left the log.
     Unlogged(u64),
     /// The router has assigned a logged message to a member of a shared subscription.
-    Assigned(SessionId),
-    /// An assignment of the logged message with this number was deleted.
-    Unassigned(u64),
+    Assigned(Assignment),
+    /// An assignment of the logged message with this number was deleted in this group.
+    Unassigned(u64, Arc<str>),
+    /// The record or the position of a group has changed.
+    Group(Arc<str>),
     /// The connection of a session has changed, or its record.
     Session(SessionId),
     /// A session has stored its progress.
@@ -119,7 +121,7 @@ pub(crate) enum Update {
     /// A subscription of a session was written or removed.
     Subscriptions(SessionId),
     /// A session has joined or left a shared subscription.
-    Membership(SessionId),
+    Membership(SessionId, Arc<str>),
 }
 
 /// The broker's state as of one revision.
@@ -151,10 +153,8 @@ pub struct Mirror {
     /// The messages that belong in the log, and come after the head's `routed` position.
     unrouted: VecDeque<Arc<Message>>,
     unrouted_bytes: usize,
-    /// The place of the last message that this mirror skipped because it found no recipient.
-    skipped: Place,
     /// The place of the last skipped message that another gateway may expect in the log. A mirror judges the messages
-    /// from before it was loaded by the loaded sessions, which can have fewer recipients, or a newer group.
+    /// from before it was loaded by the loaded sessions, which can have fewer recipients.
     passed_over: Place,
     /// All messages from the log and the feed count against this budget for as long as they are referenced.
     memory: Arc<Budget>,
@@ -184,7 +184,6 @@ impl Mirror {
             router: None,
             unrouted: VecDeque::new(),
             unrouted_bytes: 0,
-            skipped: Place::default(),
             passed_over: Place::default(),
             memory: Arc::new(Budget::new(usize::MAX)),
         };
@@ -251,19 +250,32 @@ impl Mirror {
     #[must_use]
     pub fn waiting_for(&self, id: &SessionId) -> Vec<&Message> {
         let Some(session) = self.sessions.get(id) else { return Vec::new() };
-        let work = Work::default();
-        let reader = (&session.subscriptions, id.hash());
-        let mut search = Search::default();
-        let mut after = session.position();
-        let mut waiting = Vec::new();
-        while let Found::Message(number) = search.next(&self.log, reader, after, &work) {
-            let message = self.log.get(number);
-            waiting.extend(message.filter(|it| reader.0.need_logged(it, reader.1, &work)));
-            after = number;
+        let own = self.log.all_for((&session.subscriptions, id.hash()), session.position());
+        let assigned =
+            self.groups.assigned_to(id, 0).filter_map(|(id, _)| self.log.get(id.message));
+        own.into_iter().map(|(_, it)| it).chain(assigned.map(Arc::as_ref)).collect()
+    }
+
+    /// Returns the number and the payload size of the messages that wait for a free slot in each group.
+    #[must_use]
+    pub fn backlogs(&self) -> BTreeMap<&str, (usize, usize)> {
+        // Many groups can have the same filter, so the log is searched once for each filter.
+        let mut groups: Vec<_> = self.groups.iter().collect();
+        groups.sort_by_key(|(name, _)| topic::shared_filter(name));
+        let mut backlogs = BTreeMap::new();
+        for alike in groups.chunk_by(|a, b| topic::shared_filter(a.0) == topic::shared_filter(b.0))
+        {
+            let all = self.log.all_for((&Subscriptions::of_group(alike[0].0, Revision(0)), 0), 0);
+            for (name, group) in alike {
+                let Some(since) = group.since() else { continue };
+                let first = all.partition_point(|(number, it)| {
+                    *number <= group.position || it.place.revision <= since
+                });
+                let bytes = all[first..].iter().map(|(_, it)| it.content.payload.len()).sum();
+                backlogs.insert(&***name, (all.len() - first, bytes));
+            }
         }
-        waiting
-            .extend(self.groups.assigned_to(id, 0).filter_map(|(id, _)| self.log.get(id.message)));
-        waiting.into_iter().map(Arc::as_ref).collect()
+        backlogs
     }
 
     /// Returns the number of messages in the log, and their accounted size including their assignments.
@@ -305,15 +317,11 @@ impl Mirror {
         if !self.has_gap() {
             return false;
         }
-        let is_hit = |it: &Subscriptions| {
-            let mut starts = it.filters().filter_map(|filter| it.logged_since(filter));
-            let mut joins = it.shared_filters().filter_map(|filter| it.get(filter));
-            starts.any(|since| since < self.began_after)
-                || joins.any(|it| it.since() < self.began_after)
-        };
-        // A group can be older than its members. Only a log that was never used shows that it is not.
-        let may_hit_group = self.groups.len() > 0 && self.log.last() > 0;
-        may_hit_group || self.sessions.values().any(|it| is_hit(&it.subscriptions))
+        let all = self.sessions.values().map(|it| &it.subscriptions);
+        let of_sessions =
+            all.flat_map(|it| it.filters().filter_map(|filter| it.logged_since(filter)));
+        let of_groups = self.groups.iter().filter_map(|(_, group)| group.since());
+        of_groups.chain(of_sessions).any(|since| since < self.began_after)
     }
 
     /// The revision that wrote the head; zero if there is none.
@@ -359,7 +367,7 @@ impl Mirror {
     /// Returns whether a message of QoS 1 or 2 belongs in the log.
     fn has_recipient(&self, message: &Message, work: &Work) -> bool {
         let name = &message.content.topic;
-        if !self.groups.matching(name, work).is_empty() {
+        if self.groups.getting(message, work).next().is_some() {
             return true;
         }
         // Do not guess for a message from before the mirror was loaded, because the router might not guess the same.
@@ -392,11 +400,8 @@ impl Mirror {
         if is_due && self.has_recipient(&message, work) {
             self.unrouted_bytes += message.content.bytes();
             self.unrouted.push_back(message.clone());
-        } else if is_due {
-            self.skipped = message.place;
-            if message.place.revision <= self.loaded_at {
-                self.passed_over = message.place;
-            }
+        } else if is_due && message.place.revision <= self.loaded_at {
+            self.passed_over = message.place;
         }
         Some(Update::Message(message))
     }
@@ -448,11 +453,31 @@ impl Mirror {
                 }
             }
             ParsedKey::Assigned(id) => {
-                self.groups.unassign(id);
-                let Some(Stored { record, .. }) = item.and_then(stored) else {
-                    return Some(Update::Unassigned(id.message));
+                let old_group = self.groups.unassign(id);
+                let Some(Stored { record, .. }) = item.and_then(stored::<Assignment>) else {
+                    return Some(Update::Unassigned(id.message, old_group?));
                 };
-                return Some(Update::Assigned(self.groups.assign(id, record)));
+                self.groups.assign(id, record.clone());
+                return Some(Update::Assigned(record));
+            }
+            ParsedKey::Group(name) => {
+                let record = item.and_then(|it| {
+                    Some(GroupRecord {
+                        since: it.created,
+                        joiner: stored(it)?.record,
+                        joined_at: it.modified,
+                    })
+                });
+                self.groups.change(&name.into(), |group| group.record = record);
+                return Some(Update::Group(name.into()));
+            }
+            ParsedKey::Position(name) => {
+                let position = item
+                    .and_then(stored)
+                    .map(|it| it.record)
+                    .filter(|it| records::is_plausible(*it));
+                self.groups.change(&name.into(), |group| group.position = position.unwrap_or(0));
+                return Some(Update::Group(name.into()));
             }
             ParsedKey::Session(id, part) => return self.set_session(&id, &part, item),
         }
@@ -489,11 +514,8 @@ impl Mirror {
             }
             SessionPart::Subscription(group) if topic::is_shared(group) => {
                 match session.subscriptions.get(group) {
-                    Some(_) => {
-                        self.groups.join(&group.into(), id, is_online);
-                        self.passed_over = self.skipped;
-                    }
-                    None => self.groups.leave(group, id),
+                    Some(_) => self.groups.join(&group.into(), id, is_online),
+                    None => self.groups.leave(&group.into(), id),
                 }
             }
             SessionPart::Subscription(filter) | SessionPart::Retired(_, filter) => {
@@ -571,7 +593,7 @@ impl MqttSession {
                     None => self.subscriptions.remove(filter),
                 }
                 if topic::is_shared(filter) {
-                    return Some(Update::Membership(id.clone()));
+                    return Some(Update::Membership(id.clone(), filter.into()));
                 }
                 Update::Subscriptions
             }

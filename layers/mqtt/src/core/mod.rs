@@ -36,7 +36,7 @@
 //! * `work`: measures work, and splits it into turns.
 //! * [`topic`], `filter_index`, `subscriptions`: match messages to subscribers.
 //! * [`message`], [`records`]: the data in the store.
-//! * `log`, `groups`, `usage`, `mirror`: the gateway's copy of that data.
+//! * `log`, `groups`, `usage`, `mirror`, `recipients`: the gateway's copy of that data.
 //! * `io`: inputs and effects.
 //! * `counts`: metrics.
 //! * `readers`: the permissions of the users with stored sessions.
@@ -57,6 +57,7 @@ mod log;
 mod groups;
 mod usage;
 mod mirror;
+mod recipients;
 mod io;
 mod counts;
 mod readers;
@@ -79,6 +80,7 @@ pub use io::{
     Request, Requester, UserLimits, Version,
 };
 pub use mirror::{Mirror, MqttSession, Stored};
+pub use router::CURSOR;
 pub use subscriptions::{Subscription, Subscriptions};
 pub use work::TURN_NS;
 

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! mqtt/assigned/MESSAGE NUMBER              Assignment
+//! mqtt/group/FILTER                         the last session that has joined the group
 //! mqtt/head                                 Head
 //! mqtt/log/NUMBER                           a message
+//! mqtt/position/FILTER                      the position of the group
 //! mqtt/prefix                               the key prefix of all topics; never changes
 //! mqtt/router                               empty; attached to the router's lease
 //! mqtt/session/USER\0CLIENT\0a              Online; attached to the gateway's lease
@@ -122,8 +124,10 @@ pub enum SessionPart<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedKey<'a> {
     Assigned(AssignmentId),
+    Group(&'a str),
     Head,
     Logged(u64),
+    Position(&'a str),
     Prefix,
     Router,
     Session(SessionId, SessionPart<'a>),
@@ -146,6 +150,10 @@ impl<'a> ParsedKey<'a> {
             "head" => return Some(Self::Head),
             "prefix" => return Some(Self::Prefix),
             "router" => return Some(Self::Router),
+            path if let Some(name) = path.strip_prefix("group/") => return Some(Self::Group(name)),
+            path if let Some(name) = path.strip_prefix("position/") => {
+                return Some(Self::Position(name));
+            }
             path => path.strip_prefix("session/")?,
         };
         let (session, part) = path.rsplit_once('\0')?;
@@ -213,6 +221,14 @@ pub(crate) fn router_key() -> Key {
 #[cfg(feature = "layer")]
 pub(crate) fn wanted_key() -> Key {
     key(&[b"wanted"])
+}
+
+pub(crate) fn group_key(name: &str) -> Key {
+    key(&[b"group/", name.as_bytes()])
+}
+
+pub(crate) fn position_key(name: &str) -> Key {
+    key(&[b"position/", name.as_bytes()])
 }
 
 pub(crate) fn log_key(number: u64) -> Key {
@@ -388,7 +404,8 @@ pub struct Lost {
 /// has acknowledged the message. Until then, the router can replace it with an assignment to another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    pub member: SessionId,
+    /// `None` while the message waits for a free slot of a member that may read it.
+    pub member: Option<SessionId>,
     /// The full filter, `$share/GROUP/FILTER`, which also identifies the group.
     pub group: Arc<str>,
 }
@@ -419,7 +436,8 @@ pub(crate) fn encode_logged(message: &Message) -> Value {
     bytes.into()
 }
 
-pub(crate) fn decode_logged(value: &Value) -> Option<(Place, Timestamp, Content)> {
+#[must_use]
+pub fn decode_logged(value: &Value) -> Option<(Place, Timestamp, Content)> {
     let bytes = Bytes::from(value.clone());
     let ((place, time, topic, meta), payload): ((_, _, ByteString, Meta), _) =
         postcard::take_from_bytes(&bytes).ok()?;

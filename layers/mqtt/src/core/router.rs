@@ -12,7 +12,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::agenda::Agenda;
-use super::assigner::{GROUPS_PER_MESSAGE_MAX, NewAssignments, Reviewer};
+use super::assigner::Assigner;
 use super::counts::Dropped;
 use super::eviction::{Eviction, Outcome};
 use super::io::{Failure, Reply, Request, Requester};
@@ -20,15 +20,14 @@ use super::message::Place;
 use super::mirror::{Mirror, MqttSession, Update};
 use super::records::{self, AssignmentId, End, Head, Lost, SessionId, SessionPart, SessionRecord};
 use super::shared::Shared;
-use super::sweeper::Sweeper;
+use super::sweeper::{Keeper, Sweeper};
 use super::work::{ITEM_NS, TurnQueue};
 
 /// The cursor that preserves the history for the next router while no gateway runs.
-const CURSOR: &str = "quorate.mqtt";
+pub const CURSOR: &str = "quorate.mqtt";
 
-/// The maximum number of messages and assignments that one transaction writes to the log, and the approximate maximum
-/// size of the messages.
-const ROUTED_MAX: usize = GROUPS_PER_MESSAGE_MAX + 1;
+/// The maximum number of messages that one transaction writes to the log, and their approximate maximum size.
+const ROUTED_MAX: usize = 1_536;
 const ROUTED_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of messages, and of runs of neighbouring messages, that one transaction deletes.
@@ -43,10 +42,10 @@ const TURN_LENGTH: u64 = 5;
 
 const SWEEP_INTERVAL: Millis = Millis(250);
 
-/// The rules for advancing the cursor while there are no messages, as (delay, minimum lag) pairs. The cursor advances
-/// after a delay if it lags by at least the corresponding number of revisions. Without a minimum lag, an idle cluster
-/// would write forever, because advancing the cursor creates a revision.
-const IDLE_MOVES: [(Millis, u64); 2] = [(Millis(10_000), 100), (Millis(1_000), 10_000)];
+/// Without messages, the cursor advances after this delay, if it lags by this many revisions. Without a minimum lag, an
+/// idle cluster would write forever, because advancing the cursor creates a revision.
+const IDLE_MOVE_AFTER: Millis = Millis(10_000);
+const IDLE_REVISIONS_MIN: u64 = 100;
 
 /// The delay before the cursor advances if other gateways might be waiting for it. No minimum lag applies in that case.
 const PASS_OVER_AFTER: Millis = Millis(250);
@@ -74,6 +73,8 @@ pub(crate) struct Router {
     /// The revision that the mirror must reach before the next log transaction.
     awaited: Revision,
     called_at: Moment,
+    /// Whether the cursor holds so much of the history that it must advance now.
+    pub(crate) is_cursor_due: bool,
     offline_calls: usize,
     /// The weight of the wills in flight and in `unrouted_wills`, which has the revision and weight of committed ones.
     will_weight: usize,
@@ -90,7 +91,7 @@ struct ElectedState {
     sweeper: Sweeper,
     sweep_at: Moment,
     eviction: Option<Eviction>,
-    reviewer: Reviewer,
+    assigner: Assigner,
     /// The next of the sessions that existed at the election and have not been scheduled yet.
     unscheduled: Option<SessionId>,
     agenda: Agenda,
@@ -104,34 +105,33 @@ impl Router {
     }
 
     /// Handles an update of the mirror.
-    pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror) {
+    pub(crate) fn note(&mut self, update: &Update, shared: &Shared) {
         let Some(elected) = &mut self.elected else { return };
+        let mirror = &shared.mirror;
+        elected.assigner.note(update, mirror, &shared.work);
         match update {
-            Update::Session(id) => {
-                elected.agenda.schedule(id, due_at(mirror, id));
-                if mirror.session(id).is_some_and(|it| it.subscriptions.shared_filters().len() > 0)
-                {
-                    elected.reviewer.invalidate();
-                }
-            }
-            Update::Progress(id) => elected.sweeper.moved(id, mirror),
+            Update::Session(id) => elected.agenda.schedule(id, due_at(mirror, id)),
+            Update::Progress(id) => elected.sweeper.moved(&Keeper::Session(id.clone()), mirror),
+            Update::Group(name) => elected.sweeper.moved(&Keeper::Group(name.clone()), mirror),
             Update::Subscriptions(id) => elected.sweeper.resubscribed(id),
-            Update::Membership(_) => elected.reviewer.invalidate(),
-            Update::Unassigned(number) => elected.sweeper.unassigned(*number, mirror),
+            Update::Unassigned(number, _) => elected.sweeper.unassigned(*number, mirror),
             Update::Unlogged(number) => {
                 elected.sweeper.unlogged(*number);
                 if let Some(eviction) = &mut elected.eviction {
                     eviction.unlogged(*number);
                 }
             }
-            Update::Message(_) | Update::Logged(..) | Update::Assigned(_) => {}
+            Update::Message(_)
+            | Update::Logged(..)
+            | Update::Assigned(_)
+            | Update::Membership(..) => {}
         }
     }
 
     /// Handles a change of users or roles.
-    pub(crate) fn access_changed(&mut self) {
+    pub(crate) fn access_changed(&mut self, mirror: &Mirror) {
         if let Some(elected) = &mut self.elected {
-            elected.reviewer.invalidate();
+            elected.assigner.wake_all(mirror);
         }
     }
 
@@ -142,7 +142,11 @@ impl Router {
             self.elected = None;
         } else if self.elected.is_none() {
             let unscheduled = mirror.next_session(None).cloned();
-            self.elected = Some(ElectedState { unscheduled, ..ElectedState::default() });
+            self.elected = Some(ElectedState {
+                unscheduled,
+                assigner: Assigner::new(mirror),
+                ..ElectedState::default()
+            });
         }
         if !mirror.has_caught_up() {
             return;
@@ -161,6 +165,7 @@ impl Router {
             };
             if let Some(txn) = txn {
                 self.is_calling = true;
+                self.is_cursor_due = false;
                 self.called_at = shared.clock.now;
                 shared.change(Requester::Router, txn);
             }
@@ -217,7 +222,7 @@ impl Router {
         };
         let may_call = self.may_call(mirror);
         let has_work =
-            elected.unscheduled.is_some() || (may_call && elected.reviewer.has_work(shared));
+            elected.unscheduled.is_some() || (may_call && elected.assigner.has_work(shared));
         let idle_move = self.idle_move_at(mirror).filter(|_| may_call);
         [offline, sweep, eviction, has_work.then_some(clock.now), idle_move]
             .into_iter()
@@ -233,15 +238,21 @@ impl Router {
             self.awaited = *revision;
             shared.counts.note_dropped(Dropped::NoMember, if *succeeded { dropping } else { 0 });
         }
+        let has_failed = !matches!(outcome, Ok(Reply::Done { succeeded: true, .. }));
+        if let Some(elected) = self.elected.as_mut().filter(|_| has_failed) {
+            elected.assigner = Assigner::new(&shared.mirror);
+        }
     }
 
     fn idle_move_at(&self, mirror: &Mirror) -> Option<Moment> {
+        if self.is_cursor_due {
+            return Some(self.called_at);
+        }
         if mirror.may_have_passed_over() {
             return Some(self.called_at + PASS_OVER_AFTER);
         }
         let behind = mirror.revision().0.saturating_sub(mirror.head()?.routed.revision.0);
-        let pauses = IDLE_MOVES.iter().filter(|(_, revisions)| behind >= *revisions);
-        pauses.map(|(pause, _)| self.called_at + *pause).min()
+        (behind >= IDLE_REVISIONS_MIN).then(|| self.called_at + IDLE_MOVE_AFTER)
     }
 
     /// The next transaction for the log, if one is needed.
@@ -250,13 +261,12 @@ impl Router {
         let elected = self.elected.as_mut()?;
         let mut head = shared.mirror.head().copied().unwrap_or_default();
         let mut operations = Vec::new();
-        let mut assignments = NewAssignments::default();
         elected.delete(&shared.mirror, &mut head, &mut operations);
         // An eviction deletes assignments, and a transaction can change a key only once.
         let is_evicting = elected.eviction.as_ref().is_some_and(Eviction::is_done);
         if !is_evicting {
             shared.work.begin_turn(TURN_LENGTH);
-            elected.reviewer.review(&mut assignments, &mut head, &mut operations, shared);
+            self.dropping = elected.assigner.assign(&mut head, &mut operations, shared);
         }
         if shared.mirror.has_loss() {
             head.gaps += 1;
@@ -266,11 +276,10 @@ impl Router {
         // Passing a gap moves the head, so that the gap is counted only once.
         head.routed = head.routed.max(Place::end_of(shared.mirror.began_after()));
         shared.work.begin_turn(2 * TURN_LENGTH);
-        append(&mut assignments, &mut head, &mut operations, shared);
+        append(&mut head, &mut operations, shared);
         if operations.is_empty() && !must_move && !shared.mirror.has_gap() {
             return None;
         }
-        self.dropping = assignments.dropped;
         Some(with_head(shared, &head, operations))
     }
 
@@ -415,7 +424,7 @@ impl ElectedState {
     fn delete(&mut self, mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
         let Some(Eviction { outcome, .. }) = self.eviction.as_mut().filter(|it| it.is_done())
         else {
-            delete_logged(mirror, &self.sweeper.garbage(mirror, DELETED_MAX), operations);
+            delete_logged(mirror, &self.sweeper.garbage(DELETED_MAX), operations);
             return;
         };
         record_losses(outcome, mirror, operations);
@@ -487,35 +496,23 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
     Txn { compares, ..Txn::of(operations) }
 }
 
-/// Copies the next messages into the log, and assigns them to members of shared subscriptions.
-fn append(
-    assignments: &mut NewAssignments,
-    head: &mut Head,
-    operations: &mut Vec<Operation>,
-    shared: &mut Shared,
-) {
-    let mut written = 0;
+/// Copies the next messages into the log.
+fn append(head: &mut Head, operations: &mut Vec<Operation>, shared: &Shared) {
     let mut bytes = 0;
-    for at in 0..shared.mirror.unrouted().len() {
-        let message = shared.mirror.unrouted()[at].clone();
-        let mut groups = shared.mirror.groups.matching(&message.content.topic, &shared.work);
-        let skipped = groups.split_off(groups.len().min(GROUPS_PER_MESSAGE_MAX));
-        written += 1 + groups.len();
-        bytes += message.content.bytes() + groups.iter().map(|it| it.len()).sum::<usize>();
+    for (at, message) in shared.mirror.unrouted().iter().enumerate() {
+        bytes += message.content.bytes();
         // Leave a large message for the next transaction, because the largest possible value fills most of a command.
-        let is_full = written > ROUTED_MAX || bytes > ROUTED_BYTES_MAX;
+        let is_full = at >= ROUTED_MAX || bytes > ROUTED_BYTES_MAX;
         if at > 0 && (is_full || shared.work.is_turn_over()) {
             return;
         }
-        let Ok(chosen) = assignments.choose_all(&message, groups, head, shared) else { return };
-        shared.work.spend(ITEM_NS / 2 * (1 + chosen.len() as u64));
-        head.cut += u64::from(!skipped.is_empty());
+        shared.work.spend(ITEM_NS / 2);
         head.last += 1;
         head.routed = message.place;
-        let number = head.last;
-        let value = records::encode_logged(&message);
-        operations.push(Operation::Put(Put::of(records::log_key(number), value)));
-        operations.extend(chosen.iter().map(|it| assignments.put(number, it, head)));
+        operations.push(Operation::Put(Put::of(
+            records::log_key(head.last),
+            records::encode_logged(message),
+        )));
     }
     head.routed = head.routed.max(Place::end_of(shared.mirror.revision()));
 }

@@ -11,11 +11,11 @@ use rmqtt_codec::types::QoS;
 use super::account::{Account, AccountId, Accounts, Offer, OfferKind, Task};
 use super::counts::Counts;
 use super::filter_index::Tally;
-use super::groups::ASSIGNMENT_BYTES;
 use super::io::{Call, Clock, ConnectionId, Effect, Limits, Request, Requester};
 use super::message::Content;
 use super::mirror::Mirror;
 use super::readers::Readers;
+use super::recipients::filters_of;
 use super::work::{LOOKUP_NS, TEXT_BYTE_NS, Work};
 
 /// Publishers wait for an inbox only while its oldest message is younger than this. An account that is further behind
@@ -24,6 +24,9 @@ const INBOX_WAIT_MAX: Millis = Millis(1_000);
 
 /// The time for matching a message that counts as much as one byte of its size.
 const NS_PER_WEIGHT: u64 = 25;
+
+/// The estimated cost of offering a message of QoS 0 to one group.
+const GROUP_OFFER_NS: u64 = 10_000;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -61,23 +64,40 @@ impl Shared {
         let Self { mirror, work, .. } = self;
         let began_ns = work.spent_ns();
         work.spend(content.topic.len() as u64 * TEXT_BYTE_NS);
-        let groups = mirror.groups.matching(&content.topic, work).len();
-        if content.meta.qos != QoS::AtMostOnce {
-            mirror.subscribers.matching(&content.topic, work);
+        if content.meta.qos == QoS::AtMostOnce {
+            let groups = mirror.groups.index.find(&content.topic, work).len();
+            work.spend(groups as u64 * GROUP_OFFER_NS);
+        } else {
+            filters_of(mirror, &content.topic, work);
         }
         let matching = (work.spent_ns() - began_ns) / NS_PER_WEIGHT;
-        content.bytes() + groups * ASSIGNMENT_BYTES + matching as usize
+        content.bytes() + matching as usize
     }
 
-    /// Removes a connection from its account. An account ends with its last connection.
+    /// Removes a connection from its account.
     pub(crate) fn leave_account(&mut self, id: &AccountId, connection: ConnectionId) {
         let account = self.accounts.of(id);
         account.connections.remove(&connection);
         if account.connections.is_empty() {
             self.change_inbox(id, |account, _| while account.pop_offer().is_some() {});
-            self.accounts.all.remove(id);
+            self.accounts.closed.push(id);
         }
         self.accounts.end_waiting_of(id);
+    }
+
+    /// Removes the accounts without connections. One stays until its messages are delivered, so that reconnecting does
+    /// not lift the limit on their weight.
+    pub(crate) fn remove_closed_accounts(&mut self) {
+        while let Some(id) = self.accounts.closed.pop() {
+            let delivered = self.delivered_through();
+            let account = self.accounts.of(&id);
+            account.settle_messages(delivered);
+            match account.connections.is_empty() {
+                true if account.reserved.weight > 0 => return self.accounts.closed.push(&id),
+                true => drop(self.accounts.all.remove(&id)),
+                false => {}
+            }
+        }
     }
 
     /// Appends to an account's inbox. `revision` is that of the change from the feed.

@@ -68,6 +68,21 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
+    /// Returns the subscriptions of a session that would get the same logged messages as a group.
+    pub(crate) fn of_group(name: &str, since: Revision) -> Self {
+        let subscription = Subscription {
+            qos: QoS::AtLeastOnce,
+            no_local: false,
+            retain_as_published: false,
+            id: None,
+            sends_retained: false,
+            continues: None,
+            made_at: since,
+        };
+        let filter = topic::shared_filter(name).map(|filter| (filter.into(), subscription));
+        Self { ordinary: filter.into_iter().collect(), ..Self::default() }
+    }
+
     #[must_use]
     pub fn get(&self, filter: &str) -> Option<&Subscription> {
         if topic::is_shared(filter) { self.shared.get(filter) } else { self.ordinary.get(filter) }

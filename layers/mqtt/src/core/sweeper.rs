@@ -1,6 +1,6 @@
 //! Finds the messages of the log that no session needs any more.
 //!
-//! A message does not list its recipients. The sweeper therefore assigns each message to one session that needs it,
+//! A message does not list its recipients. The sweeper therefore assigns each message to one session or group that needs it,
 //! called the message's *keeper*. The sweeper examines the message again only after the keeper's position has passed
 //! it. A message that is assigned to a member of a shared subscription needs no keeper until its assignments are gone.
 
@@ -14,14 +14,20 @@ use super::work::{LOOKUP_NS, Work};
 /// The maximum number of sessions that are compared to choose a keeper.
 const COMPARED_MAX: usize = 32;
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Keeper {
+    Session(SessionId),
+    Group(Arc<str>),
+}
+
 /// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is assigned, or
 /// is in one of `kept`, `doubtful`, `current` and `garbage`.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     examined_through: u64,
-    kept: BTreeMap<SessionId, BTreeSet<u64>>,
+    kept: BTreeMap<Keeper, BTreeSet<u64>>,
     /// The most recent keeper of each message.
-    keepers: BTreeMap<u64, SessionId>,
+    keepers: BTreeMap<u64, Keeper>,
     /// The messages that must be examined again. Whole sets are queued, so that releasing a long backlog is cheap.
     doubtful: VecDeque<BTreeSet<u64>>,
     current: Option<Examination>,
@@ -40,11 +46,16 @@ struct Examination {
 }
 
 impl Sweeper {
-    /// Handles a session that has stored a new position.
-    pub(crate) fn moved(&mut self, id: &SessionId, mirror: &Mirror) {
+    /// Handles a keeper that has a new position, or no longer exists.
+    pub(crate) fn moved(&mut self, id: &Keeper, mirror: &Mirror) {
         let Some(kept) = self.kept.get_mut(id) else { return };
-        let position = mirror.session(id).map_or(u64::MAX, MqttSession::position);
-        let later = kept.split_off(&position.saturating_add(1));
+        let position = match id {
+            Keeper::Session(id) => mirror.session(id).map(MqttSession::position),
+            Keeper::Group(name) => {
+                mirror.groups.get(name).filter(|it| it.record.is_some()).map(|it| it.position)
+            }
+        };
+        let later = kept.split_off(&position.map_or(u64::MAX, |it| it + 1));
         let passed = std::mem::replace(kept, later);
         self.doubtful.extend(Some(passed).filter(|it| !it.is_empty()));
         if kept.is_empty() {
@@ -54,7 +65,7 @@ impl Sweeper {
 
     /// Handles a change of a session's subscriptions.
     pub(crate) fn resubscribed(&mut self, id: &SessionId) {
-        self.doubtful.extend(self.kept.remove(id));
+        self.doubtful.extend(self.kept.remove(&Keeper::Session(id.clone())));
     }
 
     /// Handles the deletion of an assignment of this message.
@@ -99,7 +110,7 @@ impl Sweeper {
         }
     }
 
-    /// Takes the next message. Returns `None` if that message needs no examination.
+    /// Takes the next message. Returns `None` if that message needs no examination of the sessions.
     fn begin(&mut self, mirror: &Mirror, work: &Work) -> Option<Examination> {
         let number = match self.doubtful.pop_front() {
             Some(mut numbers) => {
@@ -114,6 +125,12 @@ impl Sweeper {
         };
         self.release(number);
         let message = mirror.log.get(number).filter(|_| !mirror.groups.is_assigned(number))?;
+        let behind =
+            mirror.groups.getting(message, work).filter(|(position, _)| *position < number);
+        if let Some((_, name)) = behind.take(COMPARED_MAX).min() {
+            self.keep(number, Keeper::Group(name.clone()));
+            return None;
+        }
         let matching = mirror.subscribers.matching(&message.content.topic, work);
         let filters = matching.into_iter().map(|(filter, _)| filter.clone()).collect();
         Some(Examination { number, filters, after: None })
@@ -143,25 +160,19 @@ impl Sweeper {
         // Choose the session that is furthest behind as the keeper, because it will need the message for the longest
         // time.
         match candidates.into_iter().min() {
-            Some((_, keeper)) => {
-                self.kept.entry(keeper.clone()).or_default().insert(number);
-                self.keepers.insert(number, keeper.clone());
-            }
+            Some((_, id)) => self.keep(number, Keeper::Session(id.clone())),
             None if examination.filters.is_empty() => drop(self.garbage.insert(number)),
             None => self.current = Some(examination),
         }
     }
 
-    /// Returns the oldest logged messages that no session needs.
-    pub(crate) fn garbage(&mut self, mirror: &Mirror, count_max: usize) -> Vec<u64> {
-        let mut found = Vec::new();
-        // The feed may have stopped between a message and its assignments when the message was examined.
-        while found.len() < count_max
-            && let Some(number) = self.garbage.pop_first()
-        {
-            found.extend(Some(number).filter(|it| !mirror.groups.is_assigned(*it)));
-        }
-        self.garbage.extend(&found);
-        found
+    fn keep(&mut self, number: u64, keeper: Keeper) {
+        self.kept.entry(keeper.clone()).or_default().insert(number);
+        self.keepers.insert(number, keeper);
+    }
+
+    /// Returns the oldest logged messages that nobody needs.
+    pub(crate) fn garbage(&self, count_max: usize) -> Vec<u64> {
+        self.garbage.iter().take(count_max).copied().collect()
     }
 }

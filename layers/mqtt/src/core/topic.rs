@@ -109,6 +109,14 @@ pub fn keys(prefix: &str, filter: &str) -> Range {
     }
 }
 
+/// Returns the keys that a member of the group `name` must be allowed to read, because it takes messages away from the
+/// other members.
+pub(crate) fn keys_of_group(prefix: &str, name: &str) -> Range {
+    let filter = shared_filter(name).unwrap_or("#");
+    let first = key(prefix, literal_prefix(filter));
+    if has_wildcard(filter) { Range::prefix(&first) } else { Range::Key(first) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

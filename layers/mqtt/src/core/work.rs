@@ -4,7 +4,7 @@
 //! counter. The split into turns therefore depends only on the inputs, and a simulation can replay it.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The default length of a turn. A step of the broker consists of at most about fifty turns.
 pub const TURN_NS: u64 = 200_000;
@@ -85,5 +85,41 @@ impl<T: Clone + Ord> TurnQueue<T> {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.order.is_empty()
+    }
+}
+
+/// A queue for each owner. The owners take turns, so that the many items of one do not delay those of everybody else.
+#[derive(Debug)]
+pub(crate) struct FairQueue<T> {
+    items: BTreeMap<String, TurnQueue<T>>,
+    owners: TurnQueue<String>,
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        Self { items: BTreeMap::new(), owners: TurnQueue::default() }
+    }
+}
+
+impl<T: Clone + Ord> FairQueue<T> {
+    pub(crate) fn push(&mut self, owner: &str, item: &T) {
+        let owner = owner.to_owned();
+        self.owners.push(&owner);
+        self.items.entry(owner).or_default().push(item);
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<T> {
+        let owner = self.owners.pop()?;
+        let items = self.items.get_mut(&owner).expect("an owner in the queue has items");
+        let item = items.pop();
+        match items.is_empty() {
+            true => drop(self.items.remove(&owner)),
+            false => self.owners.push(&owner),
+        }
+        item
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.owners.is_empty()
     }
 }

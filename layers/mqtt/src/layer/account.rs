@@ -1,6 +1,6 @@
 //! The user and the roles of a device, and the key prefixes that it may write.
 //!
-//! A device is a user with the role [`SHARED_ROLE`]. Permissions for additional topics are kept in a separate role for
+//! A device is a user with the role [`DEVICE_ROLE`]. Permissions for additional topics are kept in a separate role for
 //! that device.
 
 use std::collections::BTreeSet;
@@ -8,16 +8,15 @@ use std::collections::BTreeSet;
 use quorate_admin::ClusterStatus;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_client::router::command::Range;
-use quorate_protocol::access::{AccessChange, Grant, Name, Password, USER_PLACEHOLDER, User};
+use quorate_gateway::user_name::derived;
+use quorate_protocol::access::{
+    AccessChange, DEVICE_ROLE, Grant, Name, Password, USER_PLACEHOLDER, User,
+};
 use quorate_transport::password::{self, PasswordKey};
 
 use super::args::TopicArgs;
 use crate::core::topic;
-use crate::login_name::{derived, user_of};
-
-/// The role that all devices share. Initially the role gives each device access to its own topics. Operators can change
-/// the role.
-const SHARED_ROLE: &str = "mqtt-device";
+use crate::login_name::user_of;
 
 /// The prefix of a device's own role. The device's name follows it.
 const OWN_ROLE_PREFIX: &str = "device-";
@@ -86,8 +85,17 @@ impl DeviceAccount {
         let both = || topics.allow.iter().chain(&login);
         let read: BTreeSet<_> = topics.read.iter().chain(both()).collect();
         let write: BTreeSet<_> = topics.write.iter().chain(both()).collect();
-        let of =
-            |it: &&String| grant(&format!("{prefix}{it}"), read.contains(it), write.contains(it));
+        // The device uses its login name in topics, but the store would substitute the user name. Without the slash, one
+        // login name could be the beginning of another.
+        let level = format!("{USER_PLACEHOLDER}/");
+        let own = login.as_ref().unwrap_or(&level);
+        let of = |it: &&String| {
+            grant(
+                &format!("{prefix}{}", it.replace(&level, own)),
+                read.contains(it),
+                write.contains(it),
+            )
+        };
         read.union(&write).map(of).collect()
     }
 
@@ -136,7 +144,7 @@ impl DeviceAccount {
 }
 
 pub(super) fn shared_role() -> Name {
-    SHARED_ROLE.parse().expect("it is a valid name")
+    DEVICE_ROLE.parse().expect("it is a valid name")
 }
 
 /// Returns the initial grants of the shared role.

@@ -1,7 +1,7 @@
 //! The metrics of this machine's MQTT gateway.
 
 use quorate_metrics::Scrape;
-use quorate_transport::listen::devices::PortCertificate;
+use quorate_transport::listen::certificate::PortCertificate;
 
 use crate::core::{Dropped, Gauges};
 use crate::shell::Monitor;

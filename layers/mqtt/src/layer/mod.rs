@@ -1,13 +1,11 @@
 //! Plugs the broker into a machine and into the command line.
 //!
-//! * `certificate`: the MQTT port's own certificate.
 //! * `metrics`: the metrics for Prometheus.
 //! * `api`, `devices.js`, `devices.css`: the section of the dashboard.
 //! * `args`, `command`, `dispatch`: `quorate device`.
 //! * `account`, `quotas`: the user, the roles and the quotas of a device.
 //! * `add`, `import`, `limit`, `remove`: the subcommands with these names.
 
-mod certificate;
 mod metrics;
 mod api;
 mod args;
@@ -30,15 +28,14 @@ use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
 use quorate_process::port::{Port, is_loopback, with_port};
-use quorate_protocol::finding::expiry;
 use quorate_transport::admission::limits::limits;
-use quorate_transport::listen::devices::{CertificateFiles, DeviceTls, PortCertificate};
+use quorate_transport::listen::certificate::{CertificateFiles, PortCertificate, PortTls};
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value as Json;
 
 pub use self::args::{DeviceCommand, ImportArgs, LimitArgs, NewDevice};
 pub use self::dispatch::device;
-use crate::findings::MQTT_CERTIFICATE_EXPIRING;
+use crate::login_name::user_of;
 use crate::shell::{Listener, Monitor, serve};
 
 /// The default port of MQTT with TLS.
@@ -72,18 +69,11 @@ pub struct Mqtt {
 impl Layer for Mqtt {
     fn start(self: Box<Self>, assembly: &mut Assembly<'_>) -> Result<(), Error> {
         let certificate = self.open_certificate(assembly)?;
-        let monitor = self.start_gateway(assembly, certificate.clone())?;
+        let monitor = self.start_gateway(assembly, certificate.as_ref())?;
         if let Some(gateway) = monitor.clone() {
             // The gateway stops before the node, because it needs the node to disconnect its
             // devices cleanly.
             assembly.before_stop(async move { gateway.leave().await });
-        }
-        if let Some(certificate) = certificate.clone() {
-            assembly.node.add_status_hook(move |status| {
-                let what = expiry(certificate.valid_s())
-                    .map(|when| format!("the MQTT certificate {when}"));
-                status.findings.extend(what.map(|what| MQTT_CERTIFICATE_EXPIRING.found(what)));
-            });
         }
         assembly.extend_http(Dashboard { monitor, certificate });
         Ok(())
@@ -100,22 +90,22 @@ impl Mqtt {
             (Some(chain), Some(key), authority) => CertificateFiles { chain, key, authority },
             _ => return Err(Error::config("use --mqtt-cert and --mqtt-key together")),
         };
-        certificate::open(files, assembly.process.tls()).map(Some)
+        quorate_machine::open_certificate(assembly, "--mqtt", files, user_of).map(Some)
     }
 
     /// Opens the ports, and starts the gateway's thread. Returns `None` if there is no port.
     fn start_gateway(
         &self,
         assembly: &Assembly<'_>,
-        certificate: Option<Arc<PortCertificate>>,
+        certificate: Option<&Arc<PortCertificate>>,
     ) -> Result<Option<Monitor>, Error> {
         let Some(address) = &self.mqtt else { return Ok(None) };
         let process = assembly.process;
-        let tls = match &certificate {
-            Some(own) => Some(DeviceTls::Own(own.clone())),
+        let tls = match certificate {
+            Some(own) => Some(PortTls::Own(own.clone())),
             // Local clients need no certificate.
             None if is_loopback(&with_port(address, MQTT_PORT)) => None,
-            None => process.tls().map(DeviceTls::Cluster),
+            None => process.tls().map(PortTls::Cluster),
         };
         let address = with_port(address, if tls.is_some() { TLS_PORT } else { MQTT_PORT });
         let first = match certificate {
@@ -158,10 +148,7 @@ impl Mqtt {
                 let socket = port.into_listener()?;
                 listeners.push(Listener { socket, tls, needs_login, limits, hosts: hosts.clone() });
             }
-            tokio::select! {
-                ended = serve(listeners, connect()?, node, monitor) => match ended? {},
-                never = certificate::keep_current(certificate) => match never {},
-            }
+            match serve(listeners, connect()?, node, monitor).await? {}
         })?;
         Ok(Some(shown))
     }

@@ -7,7 +7,8 @@ use quorate_admin::Access;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{Name, Principal, Proof};
 use quorate_transport::admission::audit;
-use quorate_transport::listen::port::{Issuer, Visitor};
+use quorate_transport::listen::certificate::Issuer;
+use quorate_transport::listen::port::Visitor;
 use rmqtt_codec::v5::ConnectAckReason as Reason;
 
 use super::calls::TIMEOUT;
@@ -23,7 +24,7 @@ pub(super) async fn check_login(
 ) -> Result<(), Reason> {
     let Principal::User(identity) = who else { return Ok(()) };
     let Proof::Certificate(serial) = identity.proof else { return Ok(()) };
-    if visitor.issuer != Some(Issuer::DeviceAuthority) {
+    if visitor.issuer != Some(Issuer::ClientAuthority) {
         return Ok(());
     }
     let name = &identity.name;

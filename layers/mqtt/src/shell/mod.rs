@@ -33,7 +33,8 @@ use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
 use quorate_transport::admission::limits::PortLimits;
 use quorate_transport::listen::browser::Hosts;
-use quorate_transport::listen::devices::{DeviceTls, serve_devices};
+use quorate_transport::listen::certificate::PortTls;
+use quorate_transport::listen::devices::serve_devices;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -45,7 +46,7 @@ pub use self::hub::Monitor;
 #[derive(Debug)]
 pub struct Listener {
     pub socket: TcpListener,
-    pub tls: Option<DeviceTls>,
+    pub tls: Option<PortTls>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
     pub limits: PortLimits,

@@ -2,6 +2,7 @@
 //!
 //! This state is separate from the broker's lock, because a frozen thread may hold that lock.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,10 +12,18 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_transport::sync::Mutex;
 
-use crate::findings::{MQTT_BROKER_STOPPED, MQTT_LOG_FILLING, MQTT_ROUTER_STALLED};
+use crate::findings::{
+    MQTT_BROKER_STOPPED, MQTT_LOG_FILLING, MQTT_ROUTER_LAGGING, MQTT_ROUTER_STALLED,
+};
 
 /// A router is stalled if the same message has been the next to route for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// A router lags if a message has waited for this long.
+const LAGGING_AFTER: Duration = Duration::from_secs(3);
+
+/// The maximum number of waiting messages whose arrival is remembered.
+const ARRIVALS_MAX: usize = 60;
 
 /// The percentage of its size limit at which the message log is reported.
 const LOG_PERCENT_MAX: u64 = 80;
@@ -36,6 +45,8 @@ enum BrokerState {
         lease_ttl: Duration,
         /// The next message that this broker has to route, and since when it has been the next.
         next_to_route: Option<(Revision, Instant)>,
+        /// Some of the waiting messages, and when they were first seen.
+        arrivals: VecDeque<(Revision, Instant)>,
     },
     Stopped {
         why: String,
@@ -44,8 +55,12 @@ enum BrokerState {
 
 impl Readiness {
     pub(super) fn set_running(&self, lease_ttl: Duration) {
-        *self.0.lock() =
-            BrokerState::Running { heartbeat: Instant::now(), lease_ttl, next_to_route: None };
+        *self.0.lock() = BrokerState::Running {
+            heartbeat: Instant::now(),
+            lease_ttl,
+            next_to_route: None,
+            arrivals: VecDeque::new(),
+        };
     }
 
     pub(super) fn set_stopped(&self, why: &str) {
@@ -56,12 +71,18 @@ impl Readiness {
         *self.0.lock() = BrokerState::Unused;
     }
 
-    pub(super) fn set_next_to_route(&self, next: Option<Revision>, now: Instant) {
-        if let BrokerState::Running { next_to_route, .. } = &mut *self.0.lock()
-            && next_to_route.map(|(revision, _)| revision) != next
-        {
+    /// Notes the revisions of the first and the last message that this broker has to route.
+    pub(super) fn set_unrouted(&self, ends: Option<[Revision; 2]>, now: Instant) {
+        let BrokerState::Running { next_to_route, arrivals, .. } = &mut *self.0.lock() else {
+            return;
+        };
+        let next = ends.map(|[first, _]| first);
+        if next_to_route.map(|(revision, _)| revision) != next {
             *next_to_route = next.map(|revision| (revision, now));
         }
+        arrivals.retain(|(revision, _)| next.is_some_and(|next| *revision >= next));
+        arrivals.extend(ends.map(|[_, last]| (last, now)));
+        arrivals.truncate(ARRIVALS_MAX);
     }
 
     /// Records heartbeats. Must run on the broker's thread.
@@ -74,7 +95,7 @@ impl Readiness {
         }
     }
 
-    /// Returns the reason why devices should use another machine.
+    /// Returns the broker's most serious problem.
     pub(super) fn finding(&self, now: Instant) -> Option<Finding> {
         match &*self.0.lock() {
             BrokerState::Running { heartbeat, lease_ttl, .. } if now > *heartbeat + *lease_ttl => {
@@ -92,7 +113,14 @@ impl Readiness {
                 );
                 Some(MQTT_ROUTER_STALLED.found(what))
             }
-            BrokerState::Unused | BrokerState::Running { .. } => None,
+            BrokerState::Running { arrivals, .. } => {
+                let lag = Some(now - arrivals.front()?.1).filter(|lag| *lag > LAGGING_AFTER)?;
+                Some(
+                    MQTT_ROUTER_LAGGING
+                        .found(format!("the MQTT router lags by {} seconds", lag.as_secs())),
+                )
+            }
+            BrokerState::Unused => None,
             BrokerState::Stopped { why } => {
                 Some(MQTT_BROKER_STOPPED.found(format!("the MQTT broker has stopped: {why}")))
             }
@@ -132,13 +160,29 @@ mod tests {
     }
 
     #[test]
+    fn a_router_lags_while_its_messages_wait_long() {
+        let readiness = Readiness::default();
+        readiness.set_running(LEASE_TTL);
+        let start = Instant::now();
+        let lags = |(ends, seconds): ([u64; 2], _)| {
+            let now = start + Duration::from_secs(seconds);
+            readiness.set_unrouted(Some(ends.map(Revision)), now);
+            readiness.finding(now).is_some_and(|it| it.is(&MQTT_ROUTER_LAGGING))
+        };
+        assert_eq!(
+            [([1, 5], 0), ([3, 9], 4), ([6, 9], 8), ([10, 11], 12)].map(lags),
+            [false, true, true, false]
+        );
+    }
+
+    #[test]
     fn a_router_is_stalled_only_while_the_same_message_waits() {
         let readiness = Readiness::default();
         readiness.set_running(LEASE_TTL);
         let start = Instant::now();
         let is_stalled = |next: Option<u64>, seconds| {
             let now = start + Duration::from_secs(seconds);
-            readiness.set_next_to_route(next.map(Revision), now);
+            readiness.set_unrouted(next.map(|it| [Revision(it); 2]), now);
             readiness.finding(now).is_some_and(|it| it.is(&MQTT_ROUTER_STALLED))
         };
         let steps = [(Some(1), 0), (Some(2), 9), (Some(2), 18), (Some(2), 20), (None, 40)];

@@ -4,11 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_client::router::command::{Get, Operation, Range, Txn, WatchPosition, WatchScope};
-use quorate_client::router::{Level, Listing, Polled, ReadOptions, poll};
+use quorate_client::router::{Cursors, Level, Listing, Polled, ReadOptions, poll};
 use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
+use quorate_transport::dial::stub::within;
 use quorate_transport::listen::own_node::Standing;
 use rmqtt_codec::v5::DisconnectReasonCode;
 use tokio::sync::watch::Receiver;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
 use super::limits::{follow_settings, limits_of};
-use crate::core::{Broker, Input, Mirror, Request, records};
+use crate::core::{Broker, CURSOR, Input, Mirror, Request, records};
 
 /// The TTL of a gateway's lease. After a gateway crashes, its devices count as online for this long. If that gateway
 /// was the router, no messages are logged during that time. A running gateway keeps its devices through a cluster
@@ -46,6 +47,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The interval at which the figures in the node's status are refreshed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which the router looks at its cursor, and the part of the history that the cursor may hold.
+const CURSOR_INTERVAL: Duration = Duration::from_millis(250);
+const CURSOR_PERCENT_MAX: u64 = 10;
 
 /// The pause after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -116,8 +121,8 @@ async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
 async fn report(gateway: &Gateway) -> Infallible {
     loop {
         let gauges = gateway.lock().broker.as_ref().map(Broker::gauges);
-        let next = gauges.filter(|it| it.is_router).and_then(|it| it.oldest_unrouted);
-        gateway.readiness().set_next_to_route(next, std::time::Instant::now());
+        let next = gauges.filter(|it| it.is_router).and_then(|it| it.unrouted_revisions);
+        gateway.readiness().set_unrouted(next, std::time::Instant::now());
         gateway.reported.send_replace(gauges.map(|it| DeviceCounts {
             online: it.connections as u64,
             sessions: it.sessions as u64,
@@ -127,6 +132,25 @@ async fn report(gateway: &Gateway) -> Infallible {
             cut: it.cut,
         }));
         sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Makes the router advance its cursor before large writes of other keys push it out of the history.
+async fn watch_cursor(gateway: &Gateway) -> Infallible {
+    loop {
+        sleep(CURSOR_INTERVAL).await;
+        if gateway.lock().broker.as_ref().is_none_or(|it| !it.gauges().is_router) {
+            continue;
+        }
+        let all = Cursors::new(&gateway.client).list(TIMEOUT).await.unwrap_or_default();
+        // The last move has created a revision itself.
+        let own = all.iter().find(|it| it.cursor.name.as_str() == CURSOR && it.behind > 1);
+        let Some(own) = own else { continue };
+        let node = gateway.client.calls(Level::Stale).status(within(TIMEOUT)).await;
+        let bytes_max = node.map_or(u64::MAX, |it| it.history_bytes_max / 100 * CURSOR_PERCENT_MAX);
+        if own.has_lost() || own.history_bytes > bytes_max {
+            gateway.input(Input::CursorLags);
+        }
     }
 }
 
@@ -235,6 +259,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
     };
     tokio::select! {
         ended = serve => ended.map_or_else(|error| error.to_string(), str::to_owned),
+        never = watch_cursor(gateway) => match never {},
         never = report(gateway) => match never {},
         () = miss_router(gateway), if node.is_observer() => "no machine runs an MQTT gateway".to_owned(),
         () = lease.ended() => "the gateway's lease may have expired".to_owned(),

@@ -1,19 +1,22 @@
 //! Delivers the messages that the router has assigned to this session as a member of shared subscriptions.
 //!
 //! An assignment exists until its message has been acknowledged, so a connection starts with the oldest one. It never
-//! skips an assignment: if it may not deliver one, it waits until the router has moved it to another member.
+//! skips an assignment: if it may not deliver one, it waits until the router has taken it back.
 
 use rmqtt_codec::types::{Publish, QoS};
 
 use super::delivery::{SendOutcome, may_read, packet_of};
 use super::link::Link;
 use super::window::{IN_FLIGHT_MAX, Source, Window};
+use crate::core::counts::Dropped;
+use crate::core::groups::SLOTS;
 use crate::core::records::AssignmentId;
 use crate::core::shared::Shared;
 use crate::core::subscriptions::Subscriptions;
+use crate::core::topic;
 
-/// The number of finished assignments at which they are deleted without delay. At twice that number, delivery waits.
-const FINISHED_MAX: usize = 256;
+/// The number of finished assignments at which delivery waits for their deletion.
+const FINISHED_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Membership {
@@ -50,18 +53,27 @@ impl Membership {
         let (id, assignment) = assigned.next().ok_or(SendOutcome::Empty)?;
         drop(assigned);
         let id = *id;
-        let message = mirror.log.get(id.message).filter(|it| may_read(it, link, shared)).cloned();
-        let terms =
-            message.as_ref().and_then(|it| subscriptions.shared_terms(it, &assignment.group));
-        let Some((message, terms)) = message.zip(terms) else {
+        // Only a forged assignment lacks its message.
+        let Some(message) = mirror.log.get(id.message).cloned() else {
+            self.sent_through = id.number;
+            self.finish(id);
+            return Err(SendOutcome::Done);
+        };
+        let terms = subscriptions.shared_terms(&message, &assignment.group);
+        let keys = topic::keys_of_group(mirror.prefix(), &assignment.group);
+        let Some(terms) = terms.filter(|_| link.is_allowed(|it| it.may_read(&keys))) else {
             link.wait(shared);
             return Err(SendOutcome::Blocked);
         };
         let source = Source::Assignment(id);
-        if !window.can_send(source) || self.finished.len() >= 2 * FINISHED_MAX {
+        if !window.can_send(source) || self.finished.len() >= FINISHED_MAX {
             return Err(SendOutcome::Blocked);
         }
         self.sent_through = id.number;
+        // The filter `a/#` also matches `a`, which no member may be allowed to read.
+        if !may_read(&message, link, shared) {
+            shared.counts.note_dropped(Dropped::NoMember, 1);
+        }
         let publish = packet_of((&message, None), terms, link, shared);
         if publish.as_ref().is_none_or(|it| it.qos == QoS::AtMostOnce) {
             self.finish(id);
@@ -82,8 +94,9 @@ impl Membership {
         self.finished.len() > self.deleting
     }
 
+    /// Returns whether the device might run out of messages unless its slots are freed now.
     pub(super) fn is_urgent(&self) -> bool {
-        self.finished.len() - self.deleting >= FINISHED_MAX
+        self.finished.len() - self.deleting >= SLOTS / 2
     }
 
     /// Returns the assignments that the next transaction must delete.

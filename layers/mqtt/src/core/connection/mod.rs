@@ -63,9 +63,6 @@ pub(crate) struct Connection {
     /// Set if a transaction had an unknown outcome. The store may then hold QoS 2 packet ids that this connection does
     /// not know about.
     is_in_doubt: bool,
-    /// The revisions of the last two batches of publishes. The next batch waits until the mirror has reached the older
-    /// revision, so that a device cannot publish faster than its gateway delivers messages.
-    published_at: [Revision; 2],
     heard_at: Moment,
     inbound: Inbound,
     outbound: Outbound,
@@ -141,7 +138,6 @@ impl Connection {
             pending: None,
             reservation: Reservation::default(),
             is_in_doubt: false,
-            published_at: [Revision(0); 2],
             heard_at: shared.clock.now,
             inbound: Inbound::default(),
         })
@@ -360,15 +356,12 @@ impl Connection {
     fn begin_request(&mut self, shared: &mut Shared) -> Attempt {
         match self.inbound.front() {
             None => return Attempt::Waiting,
-            Some(QueuedPacket::Publish(..)) if self.is_ahead(shared) => {
-                self.link.wait(shared);
-                return Attempt::Waiting;
-            }
-            Some(QueuedPacket::Publish(..) | QueuedPacket::Release(_)) => self.publish(shared),
+            Some(QueuedPacket::Release(_)) => self.publish(shared),
             Some(_) if self.weight_allowed(shared) == 0 => {
                 self.link.wait(shared);
                 return Attempt::Waiting;
             }
+            Some(QueuedPacket::Publish(..)) => self.publish(shared),
             Some(QueuedPacket::Subscribe(_))
                 if self.link.is_open() && self.link.permissions(shared).is_none() =>
             {
@@ -378,13 +371,6 @@ impl Connection {
             Some(QueuedPacket::Unsubscribe(_)) => self.unsubscribe(shared),
         }
         Attempt::Begun
-    }
-
-    /// Returns whether the device's next message must wait until the broker has delivered earlier ones.
-    fn is_ahead(&self, shared: &mut Shared) -> bool {
-        self.published_at[0] > shared.mirror.revision()
-            || shared.mirror.is_router_behind()
-            || self.weight_allowed(shared) == 0
     }
 
     /// Returns the time at which the connection next has work, unless an input arrives first.
@@ -433,10 +419,7 @@ impl Connection {
                 self.phase = Phase::Ended;
                 self.check_generation(shared);
             }
-            (Pending::Batch(batch), Ok((revision, true))) => {
-                self.published_at = [self.published_at[1], revision];
-                self.published(batch, shared);
-            }
+            (Pending::Batch(batch), Ok((_, true))) => self.published(batch, shared),
             (
                 Pending::Batch(batch),
                 Err(

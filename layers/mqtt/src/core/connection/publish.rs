@@ -26,6 +26,9 @@ const BATCH_MAX: usize = 1_024;
 const USER_WEIGHT_MAX: usize = 1 << 20;
 const ADMINISTRATOR_WEIGHT_MAX: usize = 8 << 20;
 
+/// The maximum while the router is far behind. It stops only the users who have published much of the backlog.
+const BEHIND_WEIGHT_MAX: usize = 64 << 10;
+
 /// The maximum number of unreleased QoS 2 messages from an MQTT 3 device, which cannot be told [`RECEIVE_MAX`].
 const V3_RECEIVE_MAX: usize = 2_048;
 
@@ -46,8 +49,13 @@ impl Connection {
         let delivered = shared.delivered_through();
         let account = shared.accounts.of(&self.link.account);
         account.settle_messages(delivered);
-        let max =
-            if self.link.who.is_limited() { USER_WEIGHT_MAX } else { ADMINISTRATOR_WEIGHT_MAX };
+        let max = if shared.mirror.is_router_behind() {
+            BEHIND_WEIGHT_MAX
+        } else if self.link.who.is_limited() {
+            USER_WEIGHT_MAX
+        } else {
+            ADMINISTRATOR_WEIGHT_MAX
+        };
         max.saturating_sub(account.reserved.weight)
     }
 

@@ -150,7 +150,7 @@ impl Connection {
             all: subscriptions.len(),
             memory_bytes: subscriptions.bytes() + self.outbound.retained.bytes(),
             shapes: account.shapes.items().chain(stored_shapes).copied().collect(),
-            groups: shared.mirror.groups.len(),
+            groups: shared.mirror.groups.iter().len(),
             user_groups: None,
             reservation: Reservation::default(),
         }
@@ -234,10 +234,7 @@ impl Connection {
             return if is_allowed { Ok(filter) } else { Err(Reason::NotAuthorized) };
         }
         let inner = topic::shared_filter(filter).ok_or(Reason::TopicFilterInvalid)?;
-        // A member takes messages away from the others, so it must be allowed to read all of the group's topics.
-        let first = topic::key(prefix, topic::literal_prefix(inner));
-        let keys =
-            if topic::has_wildcard(inner) { Range::prefix(&first) } else { Range::Key(first) };
+        let keys = topic::keys_of_group(prefix, filter);
         if self.link.is_allowed(|it| it.may_read(&keys)) {
             Ok(inner)
         } else {
@@ -284,6 +281,10 @@ impl Connection {
             if is_stored || topic::is_shared(filter) {
                 let key = session.key(&SessionPart::Subscription(filter));
                 operations.push(records::put(key, subscription));
+            }
+            // This follows the subscription. A feed can stop between the two, and the group would look deserted.
+            if topic::is_shared(filter) {
+                operations.push(records::put(records::group_key(filter), session));
             }
         }
         // If this gateway dies, the record makes the router remove the member.

@@ -8,6 +8,7 @@ use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Subscribe, SubscriptionOptions};
 
 use super::rig::Rig;
+use crate::core::groups::SLOTS;
 use crate::core::{ConnectionId, Input, Request};
 
 /// Runs script commands, and returns their output.
@@ -128,6 +129,68 @@ fn a_user_cannot_queue_much_work_for_the_router() {
 }
 
 #[test]
+fn a_router_that_is_far_behind_stops_only_those_who_publish_much_even_if_they_reconnect() {
+    let mut rig = two_users();
+    run(
+        &mut rig,
+        "connect holder g1 user=bad expiry=600\nsubscribe holder \"bad/#\" qos=1\ndrop holder",
+    );
+    run(&mut rig, "hold g1 router");
+    put_all(&mut rig, (0..22_000).map(|it| format!("bad/{it}")));
+    let publish = "connect bad g1 user=bad\npublish bad \"bad/x\" x times=100000 qos=1\ndrop bad";
+    assert_eq!([(); 2].map(|()| run(&mut rig, publish).contains("PUBACK")), [true, false]);
+    assert!(run(&mut rig, "publish good good 1 qos=1").contains("PUBACK"));
+}
+
+#[test]
+fn a_group_takes_neither_earlier_messages_nor_more_than_its_slots() {
+    let mut rig = two_users();
+    run(&mut rig, "connect bad g1 user=bad expiry=600\nsubscribe bad bad qos=1\nhold g1 router");
+    run(&mut rig, "publish bad bad x qos=1 count=100");
+    subscribe_all(&mut rig, (0..64).map(|it| format!("$share/g{it}/bad")));
+    assert!(!run(&mut rig, "wait 1\nrelease g1 router").contains("assignment"));
+    run(&mut rig, "publish bad bad x qos=1 count=100");
+    let groups = &rig.gateways["g1"].broker.mirror().groups;
+    assert_eq!(groups.of_messages(0..=u64::MAX).count(), 64 * SLOTS);
+}
+
+#[test]
+fn a_backlog_is_spread_and_returned_messages_come_first() {
+    let mut rig = Rig::default();
+    run(&mut rig, "start g1");
+    for name in ["a", "b", "c"] {
+        run(
+            &mut rig,
+            &format!(
+                "connect {name} g1 expiry=600\nsubscribe {name} \"$share/g/#\" qos=1\ndrop {name}"
+            ),
+        );
+    }
+    put_all(&mut rig, (0..300).map(|it| format!("job/{it}")));
+    assert!(!run(&mut rig, "wait 1000").contains("assignment"));
+    for name in ["a", "b"] {
+        let output = run(&mut rig, &format!("connect {name} g1 expiry=600"));
+        assert_eq!(output.matches("PUBLISH").count(), SLOTS);
+    }
+    let left = 300 - 2 * SLOTS;
+    assert_eq!(rig.gateways["g1"].broker.mirror().backlogs()["$share/g/#"], (left, left));
+    assert_eq!(run(&mut rig, "unsubscribe a \"$share/g/#\"").matches("to nobody").count(), SLOTS);
+    let output = run(&mut rig, "connect c g1 expiry=600");
+    assert!(output.contains("c: PUBLISH job/0 ") && !output.contains("position $"), "{output}");
+}
+
+#[test]
+fn the_many_groups_of_one_user_do_not_delay_the_group_of_another() {
+    let mut rig = two_users();
+    run(&mut rig, "subscribe good \"$share/g/good\" qos=1\nconnect bad g1 user=bad");
+    subscribe_all(&mut rig, (0..64).map(|it| format!("$share/g{it}/bad/#")));
+    run(&mut rig, "wait 1");
+    put_all(&mut rig, (0..100).map(|it| format!("bad/{it}")).chain(["good".to_owned()]));
+    let output = run(&mut rig, "wait 1");
+    assert_eq!(output.split_once(" to good").unwrap().0.matches(" to bad").count(), SLOTS);
+}
+
+#[test]
 fn a_user_has_a_bounded_number_of_shapes_and_groups() {
     let mut rig = Rig::default();
     run(&mut rig, "users bad\nallow bad \"\"\nstart g1");
@@ -198,7 +261,7 @@ fn the_wills_of_one_user_neither_flood_the_router_nor_delay_those_of_others() {
     run(&mut rig, "wait 1\ndrop holder\nconnect other g1 user=good will=good");
     let mut drops = String::new();
     for number in 0..100 {
-        run(&mut rig, &format!("connect b{number} g1 user=bad will=bad"));
+        run(&mut rig, &format!("connect b{number} g1 user=bad will=bad times=2500"));
         drops += &format!("drop b{number} later=\n");
     }
     let mut output = run(&mut rig, &format!("hold g1 router\n{drops}drop other"));
@@ -210,13 +273,13 @@ fn the_wills_of_one_user_neither_flood_the_router_nor_delay_those_of_others() {
 }
 
 #[test]
-fn an_eviction_waits_for_the_assignments_of_a_message() {
+fn an_eviction_records_the_loss_of_a_message_that_a_group_has_not_pulled() {
     let mut rig = Rig::default();
     run(&mut rig, "start g1\nconnect m g1\nsubscribe m \"$share/g/a\" qos=1\nlimits g1 bytes=100");
     run(&mut rig, "hold g1 router\nput \"mqtt/a\" 1\nhold g1 feed");
     let after = WatchPosition { revision: rig.store.revision(), changes: 0 };
     run(&mut rig, "release g1 router");
-    // The feed delivers the logged message, and stops before its assignment.
+    // The feed delivers the logged message, and stops before the head.
     let watched = (&Range::all(), WatchScope::Layers);
     let (mut changes, _) = rig.store.changes_after(after, watched, usize::MAX).unwrap();
     changes.truncate(1);

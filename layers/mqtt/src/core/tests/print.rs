@@ -55,11 +55,18 @@ pub(super) fn change(change: &KeyChange) -> Option<String> {
             return (cut + gaps > 0).then_some(text);
         }
         Some(ParsedKey::Prefix) => return None,
+        Some(ParsedKey::Group(name)) => (format!("group {name}"), None),
+        Some(ParsedKey::Position(name)) => (
+            format!("position {name}"),
+            bytes.and_then(exact::decode::<u64>).map(|it| format!(" {it}")),
+        ),
         Some(ParsedKey::Router) => ("router".to_owned(), None),
         Some(ParsedKey::Logged(number)) => (format!("log {number}"), None),
         Some(ParsedKey::Assigned(id)) => {
             let assignment = bytes.and_then(exact::decode::<Assignment>);
-            let member = assignment.map(|it| format!(" to {}", it.member.client_id()));
+            let member = assignment.map(|it| {
+                format!(" to {}", it.member.as_ref().map_or("nobody", |it| it.client_id()))
+            });
             (format!("assignment {} of {}", id.number, id.message), member)
         }
         Some(ParsedKey::Session(id, part)) => {
