@@ -163,7 +163,7 @@ fn the_port_reloads_its_certificate_and_keeps_the_old_one_while_the_files_are_br
     assert!(is_trusted_by("rsa"));
 
     site.link("chain", "ecdsa");
-    site.wait_for_log("the MQTT port has reloaded its certificate files");
+    site.wait_for_log("the --mqtt port has reloaded its certificate files");
     assert!(is_trusted_by("ecdsa") && !is_trusted_by("rsa"));
 
     let (_, metrics) = web::get(&site.http, "/metrics", "");

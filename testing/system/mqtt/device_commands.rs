@@ -195,3 +195,24 @@ fn each_new_device_begins_with_the_next_gateway() {
     }
     assert!(brokers.addresses.iter().all(|address| firsts.contains(address)), "{firsts:?}");
 }
+
+#[tokio::test]
+async fn a_device_uses_only_the_mqtt_port_and_a_prefix_with_its_name_has_its_own_quota() {
+    let guarded = Guarded::start();
+    let password = guarded.add(&["lamp", "--allow", "tele/{user}/"]);
+    let mut lamp = guarded.connect(login("lamp", &password, clean("lamp"))).await;
+    lamp.publish("tele/lamp/state", "on", true).await;
+    guarded.add(&["PLUG", "--allow", "tele/{user}/"]);
+    assert!(!guarded.run(&["device", "add", "Lamp1", "--allow", "v/{user}"]).status.success());
+    let quotas = guarded.run_ok(&["quota", "list"]);
+    assert!(quotas.contains("mqtt/tele/lamp/*") && quotas.contains("mqtt/tele/PLUG/*"), "{quotas}");
+    for line in ["write mqtt/lamp/a 1", "publish mqtt/lamp/a 1", "read mqtt/tele/lamp/state"] {
+        let mut command = guarded.command(&Vec::from_iter(line.split(' ')));
+        let output = command
+            .env("QUORATE_USER", "lamp")
+            .env("QUORATE_PASSWORD", &password)
+            .output()
+            .unwrap();
+        assert!(stderr(&output).contains("only the broker's ports"), "{line}: {output:?}");
+    }
+}

@@ -71,8 +71,8 @@ fn a_prefix_that_gets_no_quota_causes_a_warning() {
     assert_eq!((&bell["quotas"], &*warnings), (&json!([]), ""));
 
     // The shared role decides where a device's own topics are.
-    cluster.run_ok(&["role", "allow", "mqtt-device", "mqtt/tele/{user}/"]);
-    cluster.run_ok(&["role", "allow", "mqtt-device", "mqtt/all/"]);
+    cluster.run_ok(&["role", "allow", "quorate-device", "mqtt/tele/{user}/"]);
+    cluster.run_ok(&["role", "allow", "quorate-device", "mqtt/all/"]);
     let (_, warnings) = device(&cluster, &["add", "door"]);
     assert!(warnings.contains("mqtt/all/* can fill the store"), "{warnings}");
     assert_eq!(prefixes(&cluster), ["mqtt/door/", "mqtt/fan/", "mqtt/hub/", "mqtt/tele/door/"]);

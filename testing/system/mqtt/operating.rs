@@ -16,11 +16,14 @@ use serde_json::json;
 
 use super::brokers::Brokers;
 
-/// One machine with an MQTT port and an HTTP port, and the addresses of both.
+/// One machine with an archive, an MQTT port and an HTTP port, and the addresses of both ports.
 fn machine() -> (Fleet, String, String) {
     let [mqtt, http] = [(); 2].map(|()| free_address());
     let mut fleet = Fleet::new(1);
-    fleet.start(0, 1, &["--mqtt", &mqtt, "--http", &http]);
+    let archive = fleet.dir().join("archive");
+    std::fs::create_dir(&archive).unwrap();
+    fleet.env.push(("QUORATE_ARCHIVE", format!("file://{}", archive.display())));
+    fleet.start(0, 1, &["--mqtt", &mqtt, "--http", &http, "--archive-key", "none"]);
     fleet.wait_whole(1);
     (fleet, mqtt, http)
 }
@@ -80,16 +83,13 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
 
     assert_frozen_metrics(&scrape(&http), "mqtt");
 
-    // Every metric that the alerts and the dashboard panels use must exist. This machine has no certificate and no
-    // archive. The archive's tests check its metric.
+    // Every metric that the alerts and the dashboard panels use must exist.
     let text = scrape(&http);
     let alerts = include_str!("../../../deploy/prometheus/alerts.yaml");
     let panels = include_str!("../../../deploy/grafana/dashboard.json");
     for file in [alerts, panels] {
         let words = file.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-        let is_absent =
-            |it: &str| it.contains("certificate") || it == "quorate_archive_lag_seconds";
-        for name in words.filter(|it| it.starts_with("quorate_") && !is_absent(it)) {
+        for name in words.filter(|it| it.starts_with("quorate_") && !it.contains("certificate")) {
             assert!(
                 text.contains(&format!("# TYPE {} ", name.trim_end_matches("_bucket"))),
                 "{name}"
@@ -152,4 +152,19 @@ async fn a_gateway_that_stops_sends_its_devices_away_and_ends_its_lease() {
     let mut lamp = Client::connect(&brokers.addresses[1], Version::V5, persistent("lamp")).await;
     brokers.fleet.run_ok(&["publish", "mqtt/lamp/set", "on"]);
     assert_eq!(lamp.message().await.payload, "on");
+}
+
+#[tokio::test]
+async fn a_few_large_writes_of_other_keys_move_the_cursor() {
+    let brokers = Brokers::start(1);
+    brokers.fleet.run_ok(&["settings", "set", "history_bytes", "4MiB"]);
+    let _device = Client::connect(&brokers.addresses[0], Version::V5, clean("idle")).await;
+    let stored = super::stored::Stored::of(&brokers.fleet).await;
+    stored.wait_until("there is a router", |mirror| mirror.router().is_some()).await;
+    for _ in 0..8 {
+        let before = stored.read().await.revision();
+        stored.0.write("large", vec![0; 1 << 20]).await.unwrap();
+        stored.0.delete("large").await.unwrap();
+        stored.wait_until("the cursor has moved", |mirror| mirror.revision() > before).await;
+    }
 }

@@ -1,13 +1,14 @@
 //! Checks the shared subscriptions. Every message of QoS 1 or 2 must reach at least one member of each group that has
-//! had members ever since the message was published. A message of QoS 0 reaches at most one member.
+//! had members ever since the message was published, unless the broker has counted that message as lost.
+//! A message of QoS 0 reaches at most one member.
 
 use quorate_mqtt::core::topic;
 use quorate_protocol::ids::Revision;
 use rmqtt_codec::types::QoS;
 
 use super::Verdict;
-use super::history::History;
-use crate::mqtt::plan::{GROUPS, PUBLIC};
+use super::history::{History, name_of};
+use crate::mqtt::plan::GROUPS;
 
 pub(super) fn delivered(history: &mut History, group: usize, name: &str, qos: QoS) -> Verdict {
     let count = history.groups[group].received.entry(name.to_owned()).or_default();
@@ -29,12 +30,15 @@ fn has_changed_users(history: &History) -> bool {
 /// Returns the number of messages that were due for a group.
 pub(super) fn complete(history: &History) -> Result<usize, String> {
     let mut count = 0;
+    let cut: Vec<_> = history.losses.cut.iter().map(|payload| name_of(payload)).collect();
     for (name, group) in GROUPS.iter().zip(&history.groups).filter(|it| !it.1.members.is_empty()) {
         let filter = topic::shared_filter(name).expect("the names are valid");
-        // A message is dropped if no member may read it.
-        let changes = history.devices.iter().map(|seen| seen.user_changed);
-        let since = changes.filter(|_| !filter.starts_with(PUBLIC)).fold(group.since, Ord::max);
-        for commit in history.commits.iter().filter(|it| it.revision > since) {
+        for commit in history.commits.iter().filter(|it| it.revision > group.since) {
+            if cut.contains(&commit.name)
+                || history.losses.gaps.iter().any(|it| it.contains(&commit.revision))
+            {
+                continue;
+            }
             let is_due = commit.qos != QoS::AtMostOnce && topic::matches(filter, &commit.topic);
             if is_due && !group.received.contains_key(&commit.name) {
                 return Err(format!("no member of {name} got {}", commit.name));

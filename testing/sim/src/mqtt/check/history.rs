@@ -11,6 +11,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Timestamp;
 use rmqtt_codec::types::QoS;
 
+use super::losses::Losses;
 use crate::mqtt::plan::{Fault, GROUPS, PREFIX, Plan, Traits, UNLIMITED};
 
 pub(crate) struct History {
@@ -26,6 +27,7 @@ pub(crate) struct History {
     /// The connections, by socket id.
     pub(crate) connections: BTreeMap<u64, Connection>,
     pub(super) groups: [Group; GROUPS.len()],
+    pub(super) losses: Losses,
     pub(super) skew_ms: u64,
     pub(super) may_be_full: bool,
     pub(super) may_cut: bool,
@@ -131,6 +133,7 @@ impl History {
             devices: plan.devices.iter().map(seen).collect(),
             connections: BTreeMap::new(),
             groups: Default::default(),
+            losses: Losses::default(),
             skew_ms: plan.skew_ms,
             may_be_full: plan.has(Fault::FillStore),
             may_cut: plan.limits.log_bytes_max.min(plan.limits.log_keep.0 as usize) < UNLIMITED,
@@ -140,6 +143,7 @@ impl History {
 
     /// Records a change in the store. Returns the message's name if the change is a named message.
     pub(super) fn note_change(&mut self, change: &KeyChange, by_lease: bool) -> Option<String> {
+        self.losses.note(change);
         if let Some(ParsedKey::Session(id, part)) = ParsedKey::of(&change.key) {
             let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
             if part == SessionPart::Online {

@@ -3,9 +3,10 @@
 //!
 //! Each non-empty payload starts with a message name that is unique in the run.
 //!
-//! * `history`: the record of the run.
+//! * `losses`, `history`: the record of the run.
 //! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `groups`, `rest`: one guarantee each.
 
+mod losses;
 mod history;
 mod delivery;
 mod order;
@@ -98,11 +99,10 @@ impl Checks {
         self.judge("retained", retained::current(&self.history));
         if head.cut > 0 || head.gaps > 0 {
             figures.count("run with a reported loss");
-        } else {
-            match groups::complete(&self.history) {
-                Ok(due) => (0..due).for_each(|_| figures.count("message due for a group")),
-                Err(what) => self.judge("groups", Err(what)),
-            }
+        }
+        match groups::complete(&self.history) {
+            Ok(due) => (0..due).for_each(|_| figures.count("message due for a group")),
+            Err(what) => self.judge("groups", Err(what)),
         }
         self.judge("wills", wills::complete(&self.history));
         self.judge("rest", rest::nothing_is_left(&self.history, &state));
