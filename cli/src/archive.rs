@@ -3,9 +3,8 @@
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
-use jiff::Zoned;
 use quorate_archive::core::{
-    Archive, Error, Folder, Inspection, Point, Replay, Restored, Span, Until,
+    Archive, Damage, Error, Flaw, Folder, Inspection, Point, Replay, Restored, Span, Until,
 };
 use quorate_archive::layer::{Address, KeyArgs, Storage};
 use quorate_cli_common::args::Format;
@@ -16,8 +15,9 @@ use quorate_cli_common::output::{json_line, print_data, print_message, progress,
 use quorate_node::shell::offline::SavedState;
 use quorate_protocol::command::{Range, WatchPosition, WatchScope};
 use quorate_protocol::ids::{ClusterId, Revision};
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::StateSummary;
-use quorate_protocol::time::Timestamp;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::units::counted;
 use quorate_store::Store;
 use serde_json::json;
@@ -26,6 +26,12 @@ use crate::args::At;
 
 /// The amount of history that is printed at once.
 const PRINTED_BYTES_MAX: usize = 1 << 20;
+
+const INSPECTIONS_MAX: usize = 3;
+
+/// The bounds of the time without a segment after which a cluster counts as silent.
+const SILENCE_MIN: Millis = Millis(2_000);
+const SILENCE_MAX: Millis = Millis(12_000);
 
 /// An archive, and the listing of its folders.
 pub(crate) struct Reader {
@@ -39,13 +45,7 @@ pub(crate) fn until(at: Option<At>) -> Result<Until, Failure> {
     Ok(match at {
         None => Until::End,
         Some(At::Revision(revision)) => Until::Revision(Revision(revision)),
-        Some(At::Time(when)) => {
-            Until::Time(Timestamp(when.ms(&Zoned::now()).ok_or_else(|| {
-                Failure::usage(
-                    "the time is in the future or before 1970; specify a time in the past",
-                )
-            })?))
-        }
+        Some(At::Time(when)) => Until::Time(when.resolve()?),
     })
 }
 
@@ -70,6 +70,8 @@ fn failure(address: &Address, error: &Error) -> Failure {
                 "for the last state before that, use --at {}; `quorate verify {address}` lists the times that can be restored",
                 last.revision
             )),
+        Error::WrongClock => Failure::refused(why)
+            .hint(format!("give --at a revision; `quorate history KEY --from {address}` shows those of a key")),
         Error::NoSnapshot => Failure::refused(why).hint("`quorate verify` with the archive's address lists all that can be restored"),
         _ => Failure::refused(why),
     }
@@ -96,8 +98,9 @@ impl Reader {
         self.folders.is_empty()
     }
 
-    pub(crate) fn clusters(&self) -> impl Iterator<Item = ClusterId> {
-        self.folders.iter().map(|it| it.cluster)
+    /// Returns each cluster with its last revision.
+    pub(crate) fn ends(&self) -> impl Iterator<Item = (ClusterId, Revision)> {
+        self.folders.iter().map(|it| (it.cluster, it.last_revision()))
     }
 
     fn expect_folders(&self) -> Result<&[Folder], Failure> {
@@ -138,7 +141,26 @@ impl Reader {
         })
     }
 
-    /// Replays a folder. The state is not intact if a gap makes later objects unusable.
+    /// Returns whether a cluster is still uploading writes to its folder. If it has done so lately, that takes twice the
+    /// usual time between its segments.
+    pub(crate) async fn is_growing(&self, folder: &Folder) -> Result<bool, Failure> {
+        let newest = async || {
+            let found = self.archive.newest_segment(folder).await;
+            found.map_err(|error| failure(&self.address, &error))
+        };
+        let Some(before) = newest().await? else { return Ok(false) };
+        let recent = folder.segments.windows(2).rev().take(3);
+        let usual = recent.map(|pair| pair[1].name.time.since(pair[0].name.time)).max();
+        let silence = usual.map_or(SILENCE_MAX, |it| it.times(2).clamp(SILENCE_MIN, SILENCE_MAX));
+        let left = silence.0.saturating_sub(Timestamp(now_ms()).since(before.time).0);
+        progress("checking that no other machines write to the archive");
+        tokio::time::sleep(Millis(left).into()).await;
+        progress("");
+        Ok(newest().await?.is_some_and(|after| after.revision > before.revision))
+    }
+
+    /// Replays a folder. The state is not intact if a gap makes later objects unusable. It has `damage` if the folder has
+    /// two histories.
     pub(crate) async fn restore(
         &self,
         folder: &Folder,
@@ -163,34 +185,47 @@ impl Reader {
         let Restored { store, settings, is_before_gap, .. } = restored;
         let is_intact = !is_before_gap || until != Until::End;
         let summary = StateSummary { is_intact, ..store.summary(folder.cluster) };
-        Ok(SavedState { store, summary, settings: Some(settings), damage: None })
+        let damage =
+            replay.damage.iter().find(|it| it.why == Flaw::OtherHistory).map(ToString::to_string);
+        Ok(SavedState { store, summary, settings: Some(settings), damage })
     }
 
     /// Reads every object, and prints the times that can be restored.
     pub(crate) async fn verify(&self, format: Format) -> Result<Code, Failure> {
         let (mut gaps, mut damaged) = (0, 0);
         for folder in self.expect_folders()? {
-            let mut replay = Replay::new(&self.archive, folder);
-            let reading = async {
-                let found = replay.inspect(&mut |_| ControlFlow::Continue(())).await?;
-                replay.check_snapshots(&found).await.map(|()| found)
-            };
-            let found =
-                reading.await.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
+            let inspected = self.inspect(folder.clone()).await;
+            let (found, damage) =
+                inspected.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
             progress("");
             gaps += found.spans.iter().filter(|it| it.is_before_gap).count()
                 + usize::from(found.spans.is_empty());
-            damaged += replay.damage.len();
-            let damage: Vec<_> = replay.damage.iter().map(ToString::to_string).collect();
+            damaged += damage.len();
+            let damage: Vec<_> = damage.iter().map(ToString::to_string).collect();
             print_data(report(&self.name_of(folder), &found, &damage, format))?;
         }
         match (gaps, damaged) {
             (0, 0) => Ok(Code::Done),
             (_, 0) => Err(Failure::new(Code::Degraded, format!("the archive has {}", counted(gaps, "gap")))),
             _ => Err(Failure::refused(format!("the archive has {}", counted(damaged, "damaged object"))).hint(
-                "if no range reaches the present, delete the damaged objects; the coordinator then continues with a new \
-                 snapshot",
+                "if no range reaches the present, move the damaged objects out of the archive; the coordinator then \
+                 continues with a new snapshot",
             )),
+        }
+    }
+
+    /// Reads all objects of a folder. Starts again if retention has deleted some of them meanwhile.
+    async fn inspect(&self, mut folder: Folder) -> Result<(Inspection, Vec<Damage>), Error> {
+        let mut attempts = 1..INSPECTIONS_MAX;
+        loop {
+            let mut replay = Replay::new(&self.archive, &folder);
+            let found = replay.inspect(&mut |_| ControlFlow::Continue(())).await?;
+            replay.check_snapshots(&found).await?;
+            let has_missed = replay.damage.iter().any(|it| it.why == Flaw::Missing);
+            if !has_missed || attempts.next().is_none() {
+                return Ok((found, replay.damage));
+            }
+            folder = self.archive.folders(Some(folder.cluster)).await?.pop().unwrap_or(folder);
         }
     }
 

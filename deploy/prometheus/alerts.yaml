@@ -31,7 +31,7 @@ groups:
           summary: "{{ $labels.instance }} is not ready: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateMachineNeedsAttention
-        expr: quorate_finding{code=~"certificate_expiring|mqtt_certificate_expiring|disk_slow|disk_low|archive_failing|archive_gap"}
+        expr: quorate_finding{code=~"certificate_expiring|port_certificate_expiring|member_slow|disk_slow|disk_low|archive_failing|archive_gap"}
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -45,7 +45,7 @@ groups:
           summary: "The cluster tolerates fewer failures than it should: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateFallsBehind
-        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|mqtt_log_filling|observer_behind|observer_silent"})
+        expr: max by (code) (quorate_finding{code=~"store_filling|cursor_far_behind|mqtt_log_filling|mqtt_router_lagging|observer_behind|observer_silent"})
         for: 2m
         labels: { severity: warning }
         annotations:

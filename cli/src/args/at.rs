@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use jiff::civil::{DateTime, Time};
 use jiff::{SignedDuration, Timestamp, Zoned};
+use quorate_cli_common::exit::Failure;
+use quorate_protocol::time;
 use quorate_protocol::units::{self, TIMES};
 
 /// The maximum amount by which the cluster's clock is assumed to be ahead of this machine's clock. This tolerance
@@ -61,8 +63,14 @@ fn time_of_day(text: &str) -> Option<Time> {
 }
 
 impl When {
+    pub(crate) fn resolve(self) -> Result<time::Timestamp, Failure> {
+        self.ms(&Zoned::now()).map(time::Timestamp).ok_or_else(|| {
+            Failure::usage("the time is in the future or before 1970; specify a time in the past")
+        })
+    }
+
     /// Returns the time in milliseconds since 1970, or `None` if it is in the future or before 1970.
-    pub(crate) fn ms(self, now: &Zoned) -> Option<u64> {
+    fn ms(self, now: &Zoned) -> Option<u64> {
         let latest = now.checked_add(CLOCKS_DIFFER).ok()?;
         let local = |time: DateTime| Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp());
         let time = match self {

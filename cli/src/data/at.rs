@@ -1,6 +1,5 @@
 //! Resolves `--at` to a revision.
 
-use jiff::Zoned;
 use quorate_cli_common::data::time::local;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
@@ -65,11 +64,7 @@ async fn resolve(
         Some(At::Revision(revision)) => return Ok(Past::Revision(Some(Revision(revision)))),
         Some(At::Time(when)) => when,
     };
-    let time = Timestamp(when.ms(&Zoned::now()).ok_or_else(|| {
-        Failure::usage(
-            "the time is in the future or before 1970; specify a time in the recent past",
-        )
-    })?);
+    let time = when.resolve()?;
     let mut cut = Vec::new();
     for part in ShardListing::all(client, range.clone(), options).await? {
         let revision = revision_of(&part, time, client.is_sharded(), options).await?;

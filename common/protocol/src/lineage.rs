@@ -21,6 +21,8 @@ pub struct Predecessor {
     pub revision: Revision,
     /// The last entry that the successor has, committed or not. Zero if that is unknown.
     pub last: EntryId,
+    /// The highest revision that a recovery has found. Nobody has agreed to give up later writes.
+    pub seen: Revision,
 }
 
 /// The origin of a cluster. Empty unless `quorate recover` has founded the cluster.
@@ -81,12 +83,20 @@ impl Lineage {
         self.predecessors.iter().any(|it| it.cluster == cluster)
     }
 
-    /// Adds a predecessor as the oldest one, unless it is listed already.
-    pub fn add(&mut self, predecessor: Predecessor) {
-        let is_new =
-            predecessor.cluster != ClusterId::default() && !self.succeeds(predecessor.cluster);
-        if is_new && self.predecessors.len() < PREDECESSORS_MAX {
-            self.predecessors.push(predecessor);
+    /// Returns whether this cluster has replaced another one that had reached `revision`. Otherwise the other one has
+    /// continued beside it.
+    #[must_use]
+    pub fn has_replaced(&self, cluster: ClusterId, revision: Revision) -> bool {
+        self.predecessors.iter().any(|it| it.cluster == cluster && revision <= it.seen)
+    }
+
+    /// Adds a predecessor as the oldest one. If it is listed already, only `seen` may rise.
+    pub fn add(&mut self, new: Predecessor) {
+        if let Some(known) = self.predecessors.iter_mut().find(|it| it.cluster == new.cluster) {
+            known.seen = known.seen.max(new.seen);
+        } else if new.cluster != ClusterId::default() && self.predecessors.len() < PREDECESSORS_MAX
+        {
+            self.predecessors.push(new);
         }
     }
 }
@@ -99,7 +109,8 @@ mod tests {
     fn a_position_is_classified_by_its_cluster_and_its_place() {
         let mut lineage = Lineage::default();
         let last = EntryId::new(3, 70);
-        lineage.add(Predecessor { cluster: ClusterId(1), revision: Revision(50), last });
+        let revision = Revision(50);
+        lineage.add(Predecessor { cluster: ClusterId(1), revision, last, seen: revision });
         lineage.add(Predecessor { cluster: ClusterId(1), ..Predecessor::default() });
         let lost = Kinship::LostAfter(Revision(50));
         let table = [

@@ -29,6 +29,7 @@ impl Store {
         assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
         assert!(entry_id.epoch >= self.applied.epoch, "the epochs of a log never decrease");
         assert!(self.execution.is_none(), "the entry before is finished first");
+        self.periods.note(entry_id, time);
         self.entry_cost = 0;
         let cost_before = self.cost();
         if let Some(result) = self.admit(entry_id, &author, token, &command) {

@@ -68,6 +68,7 @@
 //! * `leaf`, `tree`: the sorted set that holds the records.
 //! * `changes`: the history.
 //! * `sessions`, `leases`: described above.
+//! * `periods`: tells two histories apart.
 //! * `read`: range reads and conditions, at the current or an earlier revision.
 //! * `limits`: the limit on the keys that one request of a user may delete.
 //! * `usage`, `quotas`: quota accounting and enforcement.
@@ -92,6 +93,7 @@ mod records;
 mod changes;
 mod sessions;
 mod leases;
+mod periods;
 mod read;
 mod limits;
 mod quotas;
@@ -117,6 +119,7 @@ use quorate_protocol::command::CommandError;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Fingerprint, Index, LeaseId, Revision};
 use quorate_protocol::record::Key;
+use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::kv::StateMemory;
 use quorate_protocol::rpc::source::Position;
 use quorate_protocol::time::Timestamp;
@@ -133,6 +136,7 @@ pub use successor::{is_rollback_record, rollback_record};
 use changes::{Changes, Origin};
 use execution::Execution;
 use leases::Leases;
+use periods::Periods;
 use record::{ChangeSeq, Record};
 use records::Records;
 use sessions::Sessions;
@@ -157,6 +161,7 @@ pub struct Store {
     applied: EntryId,
     /// The index of the first state, if a recovery has founded the cluster. Otherwise zero.
     founded_at: Index,
+    periods: Periods,
     revision: Revision,
     records: Records,
     changes: Changes,
@@ -213,6 +218,7 @@ impl Store {
         Self {
             applied: EntryId::ZERO,
             founded_at: Index(0),
+            periods: Periods::default(),
             revision: Revision(1),
             records: Records::default(),
             changes: Changes::load(VecDeque::new(), ChangeSeq(0), (Revision(1), Timestamp(0))),
@@ -395,6 +401,12 @@ impl Store {
         let back = usize::try_from(self.applied.index.0.checked_sub(index.0)?).ok()?;
         let at = (self.fingerprints.len() - 1).checked_sub(back)?;
         self.fingerprints.get(at).copied()
+    }
+
+    /// Returns the period of an applied entry, unless it is forgotten.
+    #[must_use]
+    pub fn period_of(&self, index: Index) -> Option<Period> {
+        self.periods.of(index).filter(|_| index <= self.applied.index)
     }
 
     /// Returns the number of keys, excluding system keys.

@@ -220,6 +220,7 @@ impl Loading {
         Ok(Store {
             applied: head.applied,
             founded_at: head.founded_at,
+            periods: head.periods,
             revision: head.revision,
             records,
             changes: Changes::load(

@@ -1,8 +1,8 @@
 //! Permissions: the single function that authorizes requests, based on the users and roles in the state.
 
 use quorate_protocol::access::{
-    AccessChange, Author, Denial, Forbidden, Grant, Identity, Name, Permissions, Principal, Proof,
-    Role, SystemKey, USER_PLACEHOLDER, User,
+    AccessChange, Author, DEVICE_ROLE, Denial, Forbidden, Grant, Identity, Name, Permissions,
+    Principal, Proof, Role, SystemKey, USER_PLACEHOLDER, User,
 };
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
@@ -48,7 +48,7 @@ impl Store {
     /// # Errors
     /// Fails with the reason for the denial.
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
-        let permissions = self.permissions(who)?;
+        let permissions = self.permissions_in(who, matches!(action, Action::Layer(_)))?;
         if permissions == Permissions::All {
             return Ok(());
         }
@@ -101,6 +101,10 @@ impl Store {
     /// # Errors
     /// Fails if `who` has no valid login and the store requires one, or if the login has been invalidated.
     pub fn permissions(&self, who: &Principal) -> Result<Permissions, Denial> {
+        self.permissions_in(who, true)
+    }
+
+    fn permissions_in(&self, who: &Principal, is_layer: bool) -> Result<Permissions, Denial> {
         let identity = match who {
             Principal::Machine => return Ok(Permissions::All),
             Principal::Unknown | Principal::Observer if !self.access_is_on() => {
@@ -128,6 +132,9 @@ impl Store {
         }
         if name.is_root() || user.roles.iter().any(Name::is_root) {
             return Ok(Permissions::All);
+        }
+        if !is_layer && user.roles.iter().any(|it| it.as_str() == DEVICE_ROLE) {
+            return Err(Denial::Device { user: name.clone() });
         }
         let roles = user.roles.into_iter().filter_map(|it| self.system(&SystemKey::Role(it)));
         let grants = roles.flat_map(|role: Role| role.grants).map(|grant| expand(grant, name));

@@ -80,9 +80,11 @@ impl ApplyResult {
     #[must_use]
     pub fn reply(&self) -> ChangeReply {
         match self {
-            Self::Answer(stored) => {
-                ChangeReply::Applied { entry_id: stored.entry_id, answer: stored.answer.clone() }
-            }
+            Self::Answer(stored) => ChangeReply::Applied {
+                entry_id: stored.entry_id,
+                answer: stored.answer.clone(),
+                timing: Default::default(),
+            },
             Self::Expired { now } => ChangeReply::Expired { now: *now },
             // The client does not wait for this reply.
             Self::Outdated => ChangeReply::Unknown,

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::Store;
 use crate::changes::{CHANGE_BYTES, Change, Origin};
 use crate::leases::Lease;
+use crate::periods::Periods;
 use crate::read::merge;
 use crate::record::ChangeSeq;
 use crate::record::Record;
@@ -54,11 +55,12 @@ pub enum Part<R = Record> {
     Shard(Piece),
 }
 
-/// The fields of a state that are single values and not lists.
+/// The small fields of a state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     pub(crate) applied: EntryId,
     pub(crate) founded_at: Index,
+    pub(crate) periods: Periods,
     pub(crate) revision: Revision,
     pub(crate) oldest: Revision,
     pub(crate) oldest_time: Timestamp,
@@ -224,6 +226,7 @@ impl Store {
         let head = Head {
             applied: self.applied,
             founded_at: self.founded_at,
+            periods: self.periods.clone(),
             revision: self.revision,
             oldest: self.changes.oldest(),
             oldest_time: self.changes.oldest_time(),

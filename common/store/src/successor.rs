@@ -94,6 +94,7 @@ impl Store {
         assert!(revision >= self.revision, "revisions rise from one cluster to the next");
         self.applied = first;
         self.founded_at = first.index;
+        self.periods.note(first, time);
         self.revision = revision;
         self.access_changed = revision;
         self.owners_changed = revision;

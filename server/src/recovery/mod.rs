@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::copies::Copies;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId, Revision, ShardId};
 use quorate_protocol::jump::{self, Jump};
 use quorate_protocol::lineage::{Kinship, Lineage, Predecessor};
 use quorate_protocol::rpc::recovery::{
@@ -27,6 +27,8 @@ pub struct Source {
     pub live: Option<DiskId>,
     pub state: StateSummary,
     pub settings: Option<Settings>,
+    /// When a backup was made. A backup does not know the time of its last write.
+    pub saved_at: Option<Timestamp>,
 }
 
 /// Everything that a recovery has found.
@@ -35,6 +37,11 @@ pub struct Findings {
     /// The machines that become the new cluster.
     pub machines: Vec<MachineSurvey>,
     pub sources: Vec<Source>,
+    /// The clusters in the surveyed archives, readable or not, with their last revisions. The oldest is first. The new
+    /// cluster takes their place there.
+    pub archived: Vec<(ClusterId, Revision)>,
+    /// The clusters that are writing to that archive from other machines.
+    pub uploading: Vec<ClusterId>,
 }
 
 /// The reason why the machines must not be recovered as they are.
@@ -46,6 +53,8 @@ pub enum Obstacle {
     NoNode,
     /// This cluster has data, and can become available with these machines.
     NotNeeded(ClusterId),
+    /// This cluster runs on other machines, and uses the archive of these.
+    ArchiveInUse(ClusterId),
 }
 
 /// The source that a recovery proposes.
@@ -64,10 +73,9 @@ impl Source {
     #[must_use]
     pub fn lacks(&self, other: &Self) -> Option<Revision> {
         let (own, theirs) = (self.state, other.state);
-        let none = Lineage::default();
-        let lineage = self.settings.as_ref().map_or(&none, |it| &it.lineage);
-        match lineage.classify(own.end.cluster, theirs.end) {
+        match self.classify(other) {
             _ if !theirs.has_writes => None,
+            _ if self.has_parted_from(other) => Some(Revision(0)),
             Kinship::Contained => None,
             Kinship::LostAfter(revision) => Some(revision),
             Kinship::Unrelated => {
@@ -75,18 +83,38 @@ impl Source {
                 let shared = earlier.find(|it| it.cluster == own.end.cluster);
                 Some(shared.map_or(Revision(0), |it| it.revision.min(own.committed)))
             }
-            // Nothing says where the two histories have parted.
-            Kinship::Same if own.is_rolled_back != theirs.is_rolled_back => Some(Revision(0)),
             Kinship::Same if theirs.end.revision > own.end.revision => Some(own.committed),
             Kinship::Same => {
                 // A later epoch with fewer revisions has replaced uncommitted entries, or follows a rollback of disks.
                 let has_entry = own.end.entry != EntryId::ZERO;
                 let has_later_entry = has_entry && theirs.end.entry.epoch > own.end.entry.epoch;
-                let has_later_write =
-                    own.last_write.is_some() && theirs.last_write > own.last_write;
-                (has_later_entry || has_later_write).then_some(own.committed.min(theirs.committed))
+                has_later_entry.then_some(own.committed.min(theirs.committed))
             }
         }
+    }
+
+    /// Returns whether a rollback of disks may have given the same revisions to different writes. Nothing then says where the
+    /// two histories have parted.
+    fn has_parted_from(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.state, other.state);
+        match self.classify(other) {
+            Kinship::Same if own.is_rolled_back != theirs.is_rolled_back => true,
+            Kinship::Same => theirs.end.revision <= own.end.revision && self.is_older_than(other),
+            Kinship::Contained => theirs.is_rolled_back || self.is_older_than(other),
+            Kinship::LostAfter(_) => theirs.is_rolled_back,
+            Kinship::Unrelated => own.is_rolled_back,
+        }
+    }
+
+    fn is_older_than(&self, other: &Self) -> bool {
+        let own = self.state.last_write.or(self.saved_at);
+        own.is_some() && other.state.last_write > own
+    }
+
+    fn classify(&self, other: &Self) -> Kinship {
+        let none = Lineage::default();
+        let lineage = self.settings.as_ref().map_or(&none, |it| &it.lineage);
+        lineage.classify(self.state.end.cluster, other.state.end)
     }
 }
 
@@ -120,6 +148,9 @@ impl Findings {
         if self.machines.iter().all(|it| it.node.is_none()) {
             return Err(Obstacle::NoNode);
         }
+        if let Some(cluster) = self.uploading.first() {
+            return Err(Obstacle::ArchiveInUse(*cluster));
+        }
         let has_writes = |cluster| {
             self.sources.iter().any(|it| it.state.end.cluster == cluster && it.state.has_writes)
         };
@@ -146,6 +177,19 @@ impl Findings {
 
     fn newest_registry(&self, cluster: ClusterId) -> Option<&RegistrySummary> {
         self.registries().filter(|it| it.cluster == cluster).max_by_key(|it| it.step)
+    }
+
+    #[must_use]
+    pub fn has_archive(&self) -> bool {
+        self.machines.iter().any(|it| it.archive.is_some())
+    }
+
+    /// Returns whether one of the machines may be writing to this cluster's folder in the archive.
+    #[must_use]
+    pub fn may_upload(&self, cluster: ClusterId) -> bool {
+        let mut live = self.sources.iter().filter(|it| it.live.is_some());
+        self.could_continue(cluster)
+            && live.any(|it| it.state.end.cluster == cluster && !it.state.is_rolled_back)
     }
 
     /// Returns whether one of the machines has all data of this node.
@@ -210,13 +254,13 @@ impl Findings {
         self.registries().map(|it| (it.cluster, &it.settings)).chain(of_sources).chain(retired)
     }
 
-    /// Returns whether the machines belong to a shard, or did so before an interrupted recovery.
+    /// Returns the shards to which the machines belong, or did so before they lost or retired their data.
     #[must_use]
-    pub fn is_of_shard(&self) -> bool {
+    pub fn shards(&self) -> BTreeSet<ShardId> {
         let is_live = |cluster| self.machines.iter().any(|it| it.disk.cluster == cluster);
         let is_waiting = self.machines.iter().all(|it| it.disk.cluster == ClusterId::default());
-        self.all_settings()
-            .any(|(cluster, it)| it.shard.is_some() && (is_waiting || is_live(cluster)))
+        let own = self.all_settings().filter(|(cluster, _)| is_waiting || is_live(*cluster));
+        own.filter_map(|(_, it)| Some(it.shard?.id)).collect()
     }
 
     /// Returns the settings of the new cluster. `shard` is the identity in the kept state, and `named` are the addresses
@@ -252,11 +296,21 @@ impl Findings {
             let StateSummary { end, committed, .. } = kept.state;
             let revision = if self.loses_nothing(kept) { end.revision } else { committed };
             // After a rollback, a saved position may belong to either history.
-            let has_parted =
-                |it: &Source| it.state.end.cluster == end.cluster && it.state.is_rolled_back;
-            lineage.add(match self.sources.iter().any(has_parted) {
-                true => Predecessor { cluster: end.cluster, ..Predecessor::default() },
-                false => Predecessor { cluster: end.cluster, revision, last: end.entry },
+            let parted = self
+                .sources
+                .iter()
+                .filter(|it| it.state.is_rolled_back || kept.has_parted_from(it));
+            for source in parted {
+                lineage.add(Predecessor {
+                    cluster: source.state.end.cluster,
+                    ..Predecessor::default()
+                });
+            }
+            lineage.add(Predecessor {
+                cluster: end.cluster,
+                revision,
+                last: end.entry,
+                seen: Revision(0),
             });
             inherited.predecessors.iter().for_each(|it| lineage.add(*it));
         }
@@ -265,13 +319,16 @@ impl Findings {
             .iter()
             .map(|it| it.disk.cluster)
             .chain(self.registries().map(|it| it.cluster));
-        let read = self
-            .retired()
-            .map(|it| it.cluster)
-            .chain(self.sources.iter().map(|it| it.state.end.cluster));
+        let unread = live.chain(self.retired().map(|it| it.cluster)).map(|it| (it, Revision(0)));
+        // The revisions of a cluster that was rolled back say nothing about its archive.
+        let read = self.sources.iter().map(|Source { state, .. }| {
+            (state.end.cluster, if state.is_rolled_back { Revision(0) } else { state.end.revision })
+        });
         let earlier = self.all_settings().flat_map(|(_, it)| &it.lineage.predecessors);
-        for cluster in live.chain(read).chain(earlier.map(|it| it.cluster)) {
-            lineage.add(Predecessor { cluster, ..Predecessor::default() });
+        let earlier = earlier.map(|it| (it.cluster, it.seen));
+        let archived = self.archived.iter().rev().copied();
+        for (cluster, seen) in unread.chain(read).chain(earlier).chain(archived) {
+            lineage.add(Predecessor { cluster, seen, ..Predecessor::default() });
         }
         lineage.machines = self.addresses(named).into_iter().take(NODES_MAX).collect();
         lineage

@@ -51,12 +51,45 @@ fn a_source_is_proposed_only_if_it_has_the_writes_of_all_others() {
 }
 
 #[test]
+fn revisions_that_a_rollback_has_used_again_do_not_count_as_kept() {
+    let intact = source(1, 50, (2, 52), 50);
+    let mut backup = Source { saved_at: Some(Timestamp(60)), ..source(1, 50, (0, 0), 0) };
+    backup.state.last_write = None;
+    let mut later = source(1, 20, (2, 22), 200);
+    later.state.committed = Revision(1);
+    let mut marked = source(1, 20, (2, 22), 70);
+    marked.state.is_rolled_back = true;
+    for kept in [successor_of(&intact, 2), intact, backup] {
+        for other in [&later, &marked] {
+            let findings =
+                Findings { sources: vec![kept.clone(), other.clone()], ..Findings::default() };
+            assert_eq!(findings.choose(), Choice::Ambiguous);
+            let lineage = findings.settings(Some(&kept), None, &[]).lineage;
+            assert_eq!(
+                lineage.classify(ClusterId(3), other.state.end),
+                Kinship::LostAfter(Revision(0))
+            );
+        }
+    }
+}
+
+#[test]
+fn a_successor_replaces_its_source_in_an_archive_that_was_not_read() {
+    let lineage = successor_of(&source(1, 50, (2, 52), 50), 2).settings.unwrap().lineage;
+    assert_eq!([50, 51].map(|it| lineage.has_replaced(ClusterId(1), Revision(it))), [true, false]);
+}
+
+#[test]
 fn a_displaced_cluster_is_a_predecessor_of_which_nothing_is_kept() {
     let intact = source(1, 50, (2, 52), 50);
     let displaced = successor_of(&source(1, 10, (2, 12), 10), 2);
     let mut machine = MachineSurvey::default();
     machine.disk.cluster = ClusterId(2);
-    let findings = Findings { machines: vec![machine], sources: vec![intact.clone(), displaced] };
+    let findings = Findings {
+        machines: vec![machine],
+        sources: vec![intact.clone(), displaced],
+        ..Findings::default()
+    };
     let lineage = findings.settings(Some(&intact), None, &[]).lineage;
     let kept: Vec<_> =
         lineage.predecessors.iter().map(|it| (it.cluster.0, it.revision.0)).collect();
@@ -74,7 +107,7 @@ fn every_listed_machine_must_be_named_and_only_named_machines_retire() {
         listed: vec![a.clone(), b.clone(), c.clone()],
         ..MachineSurvey::default()
     };
-    let findings = Findings { machines: vec![machine], sources: Vec::new() };
+    let findings = Findings { machines: vec![machine], ..Findings::default() };
     let named = [a.clone(), "an alias of c".to_owned()];
     assert_eq!(findings.check(&named, &[]), Err(Obstacle::NotNamed(vec![b.clone()])));
     assert!(!findings.settings(None, None, &named).lineage.machines.contains(&b));
@@ -94,7 +127,7 @@ fn a_silent_node_must_be_named_unless_its_machine_is() {
         registry: Some(RegistrySummary { nodes, ..RegistrySummary::default() }),
         ..MachineSurvey::default()
     };
-    let findings = Findings { machines: vec![machine], sources: Vec::new() };
+    let findings = Findings { machines: vec![machine], ..Findings::default() };
     let missing = Obstacle::NotNamed(vec!["c:1".to_owned()]);
     assert_eq!(findings.check(&["b:7".to_owned()], &[]), Err(missing));
 }
@@ -118,6 +151,6 @@ fn a_log_of_an_earlier_epoch_does_not_hold_what_the_node_has_applied() {
 fn a_cluster_that_only_a_retired_server_knows_is_a_predecessor() {
     let retired = vec![Retired { cluster: ClusterId(4), ..Retired::default() }];
     let machines = vec![MachineSurvey { retired, ..MachineSurvey::default() }];
-    let findings = Findings { machines, sources: Vec::new() };
+    let findings = Findings { machines, ..Findings::default() };
     assert!(findings.settings(None, None, &[]).lineage.succeeds(ClusterId(4)));
 }

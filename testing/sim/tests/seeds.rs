@@ -159,7 +159,7 @@ fn the_same_seed_of_a_ledger_gives_the_same_trace() {
 
 #[test]
 fn a_few_seeds_of_a_ledger_run_without_a_violation() {
-    let batch = run_seeds(Subject::Ledger, 1..101, 2, false);
+    let batch = run_seeds(Subject::Ledger, 1..201, 2, false);
     if let Some(failed) = batch.failed.first() {
         panic!("{:?}; replay: {}", failed.violation, Subject::Ledger.replay(failed.seed));
     }

@@ -6,6 +6,7 @@ use quorate_harness::{Fleet, assert_frozen_metrics, free_address, has_finding, w
 use rustix::process::Signal;
 
 use super::Archived;
+use super::disasters::Load;
 
 #[test]
 fn an_old_state_goes_back_into_a_running_cluster() {
@@ -112,10 +113,64 @@ fn another_cluster_neither_starts_on_an_archive_nor_writes_to_it() {
     other.wait_for_finding("cluster_unavailable", "quorate recover");
 
     // A test restore has the options of production by mistake.
+    let load = Load::start(&production, |_| "load".to_owned());
+    production.archive("k", "w");
+    other.expect("recover --yes", 3, "start these machines without --archive");
+    drop(load);
+    production.archive("k", "v");
+    // An idle cluster cannot be told from a lost one.
     other.expect("recover --yes", 0, "recovered");
     other.write("k", "test");
     other.wait_for_finding("archive_shared", "on other machines");
     assert!(!production.expect("export - --from URL", 0, "\"k\"").contains("test"));
+}
+
+#[test]
+fn a_test_at_the_same_address_does_not_hide_later_writes_of_production() {
+    let mut one = Archived::founded(1, None);
+    let [production, test, data] =
+        ["production", "test", "data-0"].map(|it| one.fleet.dir().join(it));
+    let cluster = one.cluster();
+    one.archive("early", "v");
+    one.kill_all();
+    std::fs::rename(&data, &production).unwrap();
+    one.start(0, &["--archive", ""]);
+    one.fleet.wait_whole(1);
+    one.expect("recover --yes --from URL", 0, "recovered");
+    one.kill_all();
+    std::fs::rename(&data, &test).unwrap();
+    std::fs::rename(&production, &data).unwrap();
+    one.start_all();
+    one.archive("late", "v");
+
+    // The test machine now gets the options of production.
+    one.kill_all();
+    one.fleet.wipe(0);
+    std::fs::rename(&test, &data).unwrap();
+    one.start_all();
+    one.fleet.wait_whole(1);
+    wait_until("the test has a folder", || !one.objects(&one.cluster(), "snapshots").is_empty());
+    one.lose_all();
+    one.expect("recover --yes", 2, "side by side");
+    one.expect(&format!("recover --yes --from URL/{cluster}"), 0, "has 2 keys");
+    one.archive("after", "v");
+    one.lose_all();
+    one.expect("recover --yes", 0, "has 3 keys");
+}
+
+#[test]
+fn a_shard_is_recovered_neither_beside_itself_nor_in_the_place_of_another() {
+    let [mut first, mut second, test] = [(); 3].map(|()| Archived::founded(1, None));
+    first.expect(&format!("shard add {}", second.fleet.addresses[0]), 0, "");
+    first.expect("shard move 2 --prefix z", 0, "");
+    first.archive("a", "v");
+    second.archive("z", "v");
+    let recover = format!("recover --yes --from {}", first.url);
+    test.expect(&recover, 3, "shard 1, which is still available");
+    first.kill_all();
+    second.lose_all();
+    second.expect(&recover, 3, "belong to shard 2");
+    second.expect("recover --yes", 0, "This is shard 2");
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn setting(variable: &str, default: u64) -> u64 {
 }
 
 /// Clients that write about 200 times a second, until this value is dropped.
-struct Load {
+pub(super) struct Load {
     /// The acknowledged keys, and when each was acknowledged.
     written: Arc<Mutex<Vec<(String, Instant)>>>,
     _runtime: Runtime,
@@ -30,7 +30,10 @@ struct Load {
 
 impl Load {
     /// `key` gives the key of each write. Every tenth write is followed by the deletion of another key.
-    fn start(all: &Archived, key: impl Fn(u64) -> String + Clone + Send + 'static) -> Self {
+    pub(super) fn start(
+        all: &Archived,
+        key: impl Fn(u64) -> String + Clone + Send + 'static,
+    ) -> Self {
         let runtime = Runtime::new().unwrap();
         let client = runtime.block_on(Client::connect(&all.fleet.addresses)).unwrap();
         let written = Arc::new(Mutex::new(Vec::new()));
@@ -184,6 +187,10 @@ fn empty_machines_wait_for_a_recovery_and_go_back_to_an_earlier_time() {
     one.expect("recover --yes", 0, "2 keys");
     one.expect("read k", 0, "good");
     one.expect(&format!("export - --from URL/{cluster}"), 0, "bad");
+    let lost = format!("of {}/{}.", one.url, one.cluster());
+    one.archive("last", "v");
+    let elsewhere = format!("recover --dry-run --from {} --at {time}", one.url);
+    Archived::founded(1, None).expect(&elsewhere, 0, &lost);
 }
 
 #[test]
@@ -199,6 +206,16 @@ fn no_cluster_is_founded_until_the_archive_answers() {
 
 #[test]
 fn a_rollback_of_all_disks_stops_the_uploads_until_a_recovery() {
+    roll_back(|_| {});
+}
+
+#[test]
+fn a_rollback_is_detected_after_the_log_has_dropped_the_entries() {
+    roll_back(|one| drop(one.expect("purge --yes --wait 20s", 0, "")));
+}
+
+/// `meanwhile` runs before the cluster sees its archive again.
+fn roll_back(meanwhile: impl Fn(&Archived)) {
     let mut one = Archived::founded(1, None);
     one.archive("early", "v");
     one.kill_all();
@@ -217,6 +234,7 @@ fn a_rollback_of_all_disks_stops_the_uploads_until_a_recovery() {
     for _ in 0..5 {
         one.write("stray", "v");
     }
+    meanwhile(&one);
     for _ in 0..2 {
         one.kill_all();
         one.start_all();
@@ -247,4 +265,21 @@ fn disks_from_before_a_recovery_are_reported() {
     std::fs::rename(one.fleet.dir().join("copy"), one.fleet.data(0)).unwrap();
     one.start_all();
     one.wait_for_finding("archive_shared", "quorate recover");
+}
+
+#[test]
+fn a_machine_that_has_joined_after_the_last_snapshot_continues_the_archive() {
+    let mut two = Archived::new(2, None);
+    two.fleet.start(0, 1, &[]);
+    two.fleet.wait_whole(1);
+    two.archive("early", "v");
+    two.fleet.start(1, 1, &[]);
+    two.fleet.wait_whole(2);
+    two.archive("late", "v");
+    two.kill_all();
+    two.fleet.addresses.remove(0);
+    two.fleet.wipe(0);
+    two.start_all();
+    two.expect("recover --yes", 0, "2 keys");
+    two.archive("after", "v");
 }

@@ -1,9 +1,11 @@
 //! A bucket that fails, and damaged objects. The simulator combines these faults in many more ways.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use quorate_harness::s3::S3;
-use quorate_harness::{has_finding, rss_anon_bytes, wait_until};
+use quorate_harness::{has_finding, rss_anon_bytes, succeeds, wait_until};
 use rustix::process::Signal;
 
 use super::Archived;
@@ -32,7 +34,8 @@ fn a_bucket_that_hangs_or_fails_holds_up_no_write_and_fills_nothing() {
     }
     let before = one.archive("before", "v");
     s3.signal(Signal::STOP);
-    fill(&one, 40);
+    // A node's memory grows during the first 120 MiB or so, even without an archive.
+    fill(&one, 200);
     let memory = rss_anon_bytes(one.fleet.pid(0));
     fill(&one, 200);
     let grown = rss_anon_bytes(one.fleet.pid(0)).saturating_sub(memory);
@@ -110,13 +113,13 @@ fn no_damaged_object_gives_a_wrong_state() {
     one.expect("read k", 0, "first");
 }
 
-fn truncate(path: &std::path::Path) {
+fn truncate(path: &Path) {
     let bytes = fs::read(path).unwrap();
     fs::write(path, &bytes[..bytes.len() - 10]).unwrap();
 }
 
 #[test]
-fn the_uploader_replaces_a_truncated_snapshot_or_segment() {
+fn the_uploader_replaces_a_truncated_or_lost_object() {
     let mut one = Archived::founded(1, None);
     let cluster = one.cluster();
     one.archive("k", "v");
@@ -127,15 +130,144 @@ fn the_uploader_replaces_a_truncated_snapshot_or_segment() {
     one.archive("k", "after the snapshot");
     assert!(first.exists());
 
-    one.archive("k", "in a segment");
-    truncate(one.objects(&cluster, "segments").last().unwrap());
-    let snapshots = one.objects(&cluster, "snapshots");
-    wait_until("the segment is reported", || {
+    let faults: [fn(&Path); 2] = [truncate, |path| fs::remove_file(path).unwrap()];
+    for fault in faults {
+        one.archive("k", "in a segment");
+        let segment = one.objects(&cluster, "segments").pop().unwrap();
+        let revision = one.archive("k", "after the segment");
+        fault(&segment);
+        // No write follows.
+        one.wait_for(revision);
+        wait_until("the finding ends", || !has_finding(&one.fleet.status(), "archive_failing"));
+    }
+}
+
+#[test]
+fn a_new_uploader_finds_the_damage_in_earlier_segments() {
+    let mut one = Archived::founded(1, None);
+    let cluster = one.cluster();
+    let [.., last] = ["first", "second", "third"].map(|value| one.archive("k", value));
+    one.kill_all();
+    truncate(one.objects(&cluster, "segments").iter().nth_back(1).unwrap());
+    one.start_all();
+    one.wait_for_finding("archive_gap", "");
+    one.wait_for(last);
+}
+
+#[test]
+fn neither_of_two_histories_is_restored_until_the_operator_has_chosen() {
+    let mut one = Archived::founded(1, None);
+    let cluster = one.cluster();
+    let shared = one.archive("k", "shared");
+    one.kill_all();
+    let dir = one.fleet.dir().to_owned();
+    let shell = |line| succeeds(Command::new("sh").args(["-ec", line]).current_dir(&dir));
+    shell("mkdir copy real; cp -a data-0 archive copy");
+    one.start_all();
+    let revision = one.archive("k", "real");
+    one.kill_all();
+    let real = one.objects(&cluster, "segments");
+    shell("mv data-0 archive real; mv copy/* .");
+    one.start_all();
+    one.archive("k", "test");
+    one.archive("k", "test");
+    one.kill_all();
+    shell("cp -a real/archive .");
+
+    one.expect("verify URL", 3, "contradicts");
+    one.expect("export - --from URL", 3, "contradicts");
+    one.expect(&format!("export - --from URL --at {revision}"), 3, "contradicts");
+    one.expect(&format!("export - --from URL --at {shared}"), 0, "shared");
+    // The copy's new snapshot overlaps with nothing.
+    one.start_all();
+    one.archive("k", "test");
+    one.lose_all();
+    one.expect("recover --yes", 2, "copies of one");
+    fs::remove_file(&one.objects(&cluster, "snapshots")[1]).unwrap();
+    for path in one.objects(&cluster, "segments").iter().filter(|it| !real.contains(it)) {
+        fs::remove_file(path).unwrap();
+    }
+    one.expect("export - --from URL", 0, "real");
+}
+
+#[test]
+fn a_time_is_refused_if_a_clock_has_gone_back_past_it() {
+    let mut one = Archived::founded(1, None);
+    let cluster = one.cluster();
+    let revision = one.archive("k", "early");
+    let time = jiff::Timestamp::now();
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    one.archive("k", "by a fast clock");
+    one.archive("k", "after its correction");
+    one.kill_all();
+    one.expect(&format!("export - --from URL --at {time}"), 0, "early");
+    // The replay ends before the last segment, so only that segment's name counts.
+    let last = one.objects(&cluster, "segments").pop().unwrap();
+    let mut parts = Vec::from_iter(last.file_name().unwrap().to_str().unwrap().split('-'));
+    let corrected = time.as_millisecond().to_string();
+    parts[2] = &corrected;
+    fs::rename(&last, last.with_file_name(parts.join("-"))).unwrap();
+    one.expect(&format!("export - --from URL --at {time}"), 3, "clock was wrong");
+    one.expect(&format!("export - --from URL --at {revision}"), 0, "early");
+    // The snapshot is from a slow clock, if a segment before it has a later time.
+    let earlier = last.with_file_name(format!("{:020}-1-{}-0", 0, time.as_millisecond() + 1));
+    fs::rename(last.with_file_name(parts.join("-")), earlier).unwrap();
+    one.expect(&format!("export - --from URL --at {time}"), 3, "clock was wrong");
+}
+
+#[test]
+fn the_finding_of_a_damaged_snapshot_ends_without_a_write() {
+    let mut one = Archived::new(1, None);
+    one.start(0, &["--archive-keep", "2s"]);
+    one.fleet.wait_whole(1);
+    let cluster = one.cluster();
+    wait_until("there are two snapshots", || {
         one.write("k", "v");
-        one.fleet.log(0).contains("/segments/") || one.objects(&cluster, "snapshots") != snapshots
+        one.objects(&cluster, "snapshots").len() > 1
     });
-    one.archive("k", "after the segment");
+    one.kill_all();
+    truncate(one.objects(&cluster, "snapshots").last().unwrap());
+    one.start_all();
+    wait_until("it is reported", || one.fleet.log(0).contains("is truncated"));
     wait_until("the finding ends", || !has_finding(&one.fleet.status(), "archive_failing"));
+}
+
+#[test]
+fn a_snapshot_from_a_copy_of_the_disk_is_refused_and_replaced() {
+    let mut one = Archived::founded(1, None);
+    let cluster = one.cluster();
+    one.archive("k", "v");
+    one.kill_all();
+    succeeds(Command::new("cp").args(["-a", "data-0", "production"]).current_dir(one.fleet.dir()));
+    // The copy finds another archive, so its first object is a snapshot.
+    let other = one.fleet.dir().join("other");
+    fs::create_dir(&other).unwrap();
+    let snapshots = other.join(&cluster).join("snapshots");
+    one.start(0, &["--archive", ""]);
+    one.fleet.wait_whole(1);
+    one.write("k", "test");
+    one.kill_all();
+    one.start(0, &["--archive", &format!("file://{}", other.display())]);
+    let first = || Some(fs::read_dir(&snapshots).ok()?.next()?.ok()?.path());
+    wait_until("the copy has uploaded", || {
+        first().is_some_and(|it| !it.to_string_lossy().contains('#'))
+    });
+    one.kill_all();
+    one.fleet.wipe(0);
+    fs::rename(one.fleet.dir().join("production"), one.fleet.data(0)).unwrap();
+    one.start_all();
+    one.fleet.wait_whole(1);
+    for _ in 0..6 {
+        one.archive("k", "production");
+    }
+    one.kill_all();
+
+    let (foreign, own) = (first().unwrap(), one.objects(&cluster, "snapshots").remove(0));
+    fs::copy(&foreign, own.with_file_name(foreign.file_name().unwrap())).unwrap();
+    one.expect("export - --from URL", 3, "contradicts");
+    one.start_all();
+    wait_until("a snapshot follows", || one.objects(&cluster, "snapshots").len() == 3);
+    one.expect("export - --from URL", 0, "production");
 }
 
 #[test]

@@ -326,6 +326,8 @@ fn a_retired_machine_with_a_new_command_line_leaves_its_old_cluster_alone() {
     for live in ["node", "server"] {
         fs::remove_dir_all(scene.fleet.data(2).join(live)).unwrap();
     }
+    // At its old address, the cluster's leader would find the empty machine and make it join.
+    scene.fleet.addresses[2] = format!("127.0.0.1:{}", quorate_harness::free_pair());
     scene.lines[2] = format!("serve --tls {MACHINE} --cluster {}", scene.addresses(2..3));
     scene.start(2..3);
     let plan = scene.ok(&format!("recover {} --from nothing --dry-run", scene.addresses(2..3)));

@@ -5,10 +5,12 @@
 //!
 //! * `machines`: the calls to the named machines.
 //! * `survey`: finds and reads the sources.
+//! * `shard`: refuses the state of a shard that does not belong on these machines.
 //! * `plan`: describes what is kept and what is lost.
 
 mod machines;
 mod survey;
+mod shard;
 mod plan;
 
 use std::time::{Duration, Instant};
@@ -21,7 +23,6 @@ use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, json_line, print_data, print_message};
 use quorate_client::ErrorKind;
-use quorate_protocol::lineage::Predecessor;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{Founding, StateSummary};
 use quorate_protocol::time::Timestamp;
@@ -62,6 +63,7 @@ pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
     check(&survey.findings)?;
     let mut kept = survey.choose()?;
     let mut store = survey.load(kept).await?;
+    shard::check(&target, &survey, &store).await?;
     show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
     if args.dry_run {
         print_message("this was a dry run, so nothing was changed");
@@ -125,14 +127,11 @@ async fn found(
     if !jump.is_by_clock {
         print_message(&wrong_clock(store.revision()));
     }
-    let mut settings = findings.settings(
+    let settings = findings.settings(
         kept.map(|index| &findings.sources[index]),
         store.shard_identity(),
         named,
     );
-    for &cluster in survey.archived.iter().rev() {
-        settings.lineage.add(Predecessor { cluster, ..Predecessor::default() });
-    }
     let founding = founding(&waiting.surveys(), (settings, first), random);
     store.start_successor(founding.site(), first, now);
     waiting.found(&founding, &mut store).await?;
@@ -147,7 +146,7 @@ async fn found(
         "recovered: cluster {} has {keys}, and starts at revision {}",
         founding.cluster, jump.revision
     ));
-    if !survey.archived.is_empty() {
+    if findings.has_archive() {
         print_message(
             "check that `quorate status` shows the archive as up to date; at new addresses, it needs a new path",
         );
@@ -156,9 +155,14 @@ async fn found(
         print_message(&format!("it has the writes up to {}", time::local(last)));
     }
     if let Some(shard) = founding.settings.shard {
+        // Other shards may not know the new addresses. A shard without data does not know the other shards.
+        let server =
+            store.shard_id().map(|_| format!(" --server {}", waiting.server_addresses().join(",")));
         print_message(&format!(
-            "{} is suspended; continue with `quorate shard resume {}`",
-            shard.id, shard.id.0
+            "{} is suspended; continue with `quorate shard resume {}{}`",
+            shard.id,
+            shard.id.0,
+            server.unwrap_or_default()
         ));
     }
     Ok(founding)

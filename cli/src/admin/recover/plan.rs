@@ -99,6 +99,12 @@ pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String])
         }
         Obstacle::NoServer => unchanged("no server has answered").hint("start one, and name its address too"),
         Obstacle::NoNode => unchanged("no node has answered").hint("start the nodes, and name their addresses too"),
+        Obstacle::ArchiveInUse(cluster) => {
+            unchanged(&format!("cluster {cluster} runs on other machines, and writes to the archive of these")).hint(
+                "to test a restore, start these machines without --archive, and name the archive with --from. To REPLACE that \
+                 cluster, stop its machines first. If you cannot, give these machines another path in --archive, and use --from",
+            )
+        }
         Obstacle::NotNeeded(cluster) => {
             unchanged("the cluster is available, or can become so with these machines").hint(format!(
                 "see `quorate status`, and replace lost machines with `quorate machine replace`. To give up the \
@@ -149,6 +155,18 @@ pub(super) fn describe(
         founders.join(", "),
         counted(nodes / 2 + 1, "machine")
     ));
+    if let Some(shard) = store.shard_id() {
+        lines.push(format!(
+            "This is {shard}. Its clients also reach the other shards, so do not use it for a test."
+        ));
+    }
+    if findings.has_archive() {
+        lines.push(
+            "The new cluster takes over the archive, if it shares an address with the old one. If this is a test, start the \
+             machines without --archive first."
+                .to_owned(),
+        );
+    }
     let silent: Vec<_> = machines.silent.iter().map(|(address, _)| address.as_str()).collect();
     if !silent.is_empty() {
         lines.push(format!(

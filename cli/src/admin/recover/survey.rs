@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_archive::core::Until;
+use quorate_archive::core::{Folder, Until};
 use quorate_archive::layer::{Address, KeyArgs};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_node::shell::offline::SavedState;
-use quorate_protocol::ids::ClusterId;
+use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_server::recovery::{Choice, Findings, Source};
 use quorate_store::Store;
@@ -35,12 +35,14 @@ enum Origin {
 
 pub(super) struct Survey {
     pub(super) findings: Findings,
-    /// The clusters in the machines' archive, readable or not. The new cluster takes their place there.
-    pub(super) archived: Vec<ClusterId>,
+    /// The shards of the machines and of their archive, without that of `--from`.
+    pub(super) shards: BTreeSet<ShardId>,
     origins: Vec<Origin>,
     wanted: Wanted,
     /// Whether some data could not be read.
     has_unread: bool,
+    /// Whether several histories in the archive may be the current one.
+    has_rivals: bool,
     credentials: Credentials,
 }
 
@@ -58,11 +60,12 @@ impl Survey {
             return Err(archive::needs_archive());
         }
         let mut survey = Self {
-            findings: Findings { machines: machines.surveys(), sources: Vec::new() },
-            archived: Vec::new(),
+            findings: Findings { machines: machines.surveys(), ..Findings::default() },
+            shards: BTreeSet::new(),
             origins: Vec::new(),
             wanted: Wanted::Best,
             has_unread: false,
+            has_rivals: false,
             credentials: machines.credentials.clone(),
         };
         for machine in machines.all() {
@@ -74,6 +77,7 @@ impl Survey {
                 print_message(&format!("warning: cannot read the archive of the machines: {why}"));
             }
         }
+        survey.shards = survey.findings.shards();
         survey.wanted = match from {
             None => Wanted::Best,
             Some("nothing") => Wanted::Nothing,
@@ -94,7 +98,7 @@ impl Survey {
     fn add_read(&mut self, name: String, saved: SavedState) -> usize {
         let SavedState { store, summary, settings, .. } = saved;
         self.add(
-            Source { name, live: None, state: summary, settings },
+            Source { name, live: None, state: summary, settings, saved_at: None },
             Origin::Read(Some(Box::new(store))),
         )
     }
@@ -102,15 +106,30 @@ impl Survey {
     /// Adds the last state of each cluster in the archive that may be the current one.
     async fn read_archive(&mut self, address: &str, key: &KeyArgs) -> Result<(), Failure> {
         let reader = Reader::open(address, key).await?;
-        self.archived.extend(reader.clusters());
+        self.findings.archived.extend(reader.ends());
         if reader.is_empty() {
             return Ok(());
         }
-        for folder in reader.current(Until::End).await? {
-            let saved = reader.restore(&folder, Until::End).await?;
-            self.add_read(reader.name_of(&folder), saved);
+        let current = reader.current(Until::End).await?;
+        self.has_rivals |= current.len() > 1;
+        for folder in current {
+            if !self.findings.may_upload(folder.cluster) && reader.is_growing(&folder).await? {
+                self.findings.uploading.push(folder.cluster);
+            }
+            self.read_folder(&reader, &folder).await?;
         }
         Ok(())
+    }
+
+    /// Adds the last state of a folder, unless it is a source already.
+    async fn read_folder(&mut self, reader: &Reader, folder: &Folder) -> Result<usize, Failure> {
+        let name = reader.name_of(folder);
+        if let Some(index) = self.findings.sources.iter().position(|it| it.name == name) {
+            return Ok(index);
+        }
+        let saved = reader.restore(folder, Until::End).await?;
+        self.has_rivals |= saved.damage.is_some();
+        Ok(self.add_read(name, saved))
     }
 
     /// Adds the wanted state of an archive. Its last state becomes a source too, because it shows what is given up.
@@ -121,16 +140,20 @@ impl Survey {
         until: Until,
     ) -> Result<usize, Failure> {
         let reader = Reader::open(address, key).await?;
+        self.findings.archived.extend(reader.ends());
         let folder = reader.only(until).await?;
-        let name = reader.name_of(&folder);
-        let last = match self.findings.sources.iter().position(|it| it.name == name) {
-            Some(index) => index,
-            None => self.add_read(name.clone(), reader.restore(&folder, Until::End).await?),
-        };
         if until == Until::End {
-            return Ok(last);
+            return self.read_folder(&reader, &folder).await;
         }
-        self.origins[last] = Origin::Read(None);
+        for given_up in reader.current(Until::End).await?.iter().chain([&folder]) {
+            match self.read_folder(&reader, given_up).await {
+                Ok(index) => self.origins[index] = Origin::Read(None),
+                Err(why) => print_message(&format!(
+                    "warning: cannot read the later writes, which are lost: {why}"
+                )),
+            }
+        }
+        let name = reader.name_of(&folder);
         let saved = reader.restore(&folder, until).await?;
         Ok(self.add_read(format!("{name} --at {}", saved.store.revision()), saved))
     }
@@ -143,7 +166,10 @@ impl Survey {
         if let Some(SavedState { summary, settings, .. }) = self.try_read(address, &place).await {
             let state = summary.knowing(survey.applied);
             let live = Some(survey.disk.id).filter(|_| !is_observer);
-            self.add(Source { name: address.clone(), live, state, settings }, Origin::Files(place));
+            self.add(
+                Source { name: address.clone(), live, state, settings, saved_at: None },
+                Origin::Files(place),
+            );
         }
         for retired in &survey.retired {
             let (name, place) =
@@ -154,7 +180,10 @@ impl Survey {
             };
             if let Some(state) = state {
                 let settings = retired.settings.clone();
-                self.add(Source { name, live: None, state, settings }, Origin::Files(place));
+                self.add(
+                    Source { name, live: None, state, settings, saved_at: None },
+                    Origin::Files(place),
+                );
             }
         }
     }
@@ -169,13 +198,16 @@ impl Survey {
 
     async fn read_other(&mut self, name: &str) -> Result<usize, Failure> {
         if is_backup(name) {
-            if self.findings.is_of_shard() {
+            if !self.shards.is_empty() {
                 return Err(Failure::refused(
                     "these machines belong to a shard, and a backup has no shard map",
                 )
                 .hint("see docs/runbooks/shard-lost.md"));
             }
-            return Ok(self.add_read(name.to_owned(), read_backup(name)?));
+            let (saved, saved_at) = read_backup(name)?;
+            let index = self.add_read(name.to_owned(), saved);
+            self.findings.sources[index].saved_at = saved_at;
+            return Ok(index);
         }
         let place = Place::named(name, &self.credentials).await?;
         if let Some(index) =
@@ -186,7 +218,7 @@ impl Survey {
         let SavedState { summary, settings, .. } =
             place.expect_state(name, &self.credentials).await?;
         Ok(self.add(
-            Source { name: name.to_owned(), live: None, state: summary, settings },
+            Source { name: name.to_owned(), live: None, state: summary, settings, saved_at: None },
             Origin::Files(place),
         ))
     }
@@ -201,6 +233,9 @@ impl Survey {
                     "fix the cause of the warning above, and run the command again. Only to give up that data, choose \
                      other data with --from",
                 ));
+            }
+            (Wanted::Best, _) if self.has_rivals => {
+                "several clusters, or copies of one, have written to the archive side by side"
             }
             (Wanted::Best, Choice::Best(index)) if self.has_gap(index) => {
                 "the archive has later writes, which a gap makes unreadable"

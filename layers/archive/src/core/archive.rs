@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
-use quorate_protocol::ids::{ClusterId, Index};
+use quorate_protocol::ids::{ClusterId, Index, Revision};
 
 use super::bucket::Bucket;
 use super::error::{Damage, Error, Flaw};
@@ -41,6 +41,11 @@ impl Folder {
     pub fn objects(&self) -> impl Iterator<Item = &Object> {
         self.snapshots.iter().chain(&self.segments)
     }
+
+    #[must_use]
+    pub fn last_revision(&self) -> Revision {
+        self.objects().map(|it| it.name.revision).max().unwrap_or_default()
+    }
 }
 
 impl<B: Bucket> Archive<B> {
@@ -73,6 +78,12 @@ impl<B: Bucket> Archive<B> {
     /// Fails unless the key opens the newest snapshot of a cluster, if there is one.
     pub async fn check_key(&self, cluster: ClusterId) -> Result<(), Error> {
         self.newest_head(&self.snapshots(cluster).await?).await.map(drop)
+    }
+
+    /// Returns the newest segment of a folder, with a new listing.
+    pub async fn newest_segment(&self, folder: &Folder) -> Result<Option<Name>, Error> {
+        let from = folder.segments.last().map_or(Index(0), |it| it.name.index);
+        Ok(self.segments(folder.cluster, from).await?.last().map(|it| it.name))
     }
 
     pub(super) async fn snapshots(&self, cluster: ClusterId) -> Result<Vec<Object>, Error> {
@@ -149,8 +160,8 @@ impl<B: Bucket> Archive<B> {
     ) -> Result<Option<(Object, Head)>, Error> {
         let mut mismatches = Vec::new();
         for object in objects.iter().rev() {
-            match unless_damaged(self.download(vec![*object], 1).open(object).await)? {
-                Ok((head, _)) => return Ok(Some((*object, head))),
+            match unless_damaged(self.head(object).await)? {
+                Ok(head) => return Ok(Some((*object, head))),
                 Err(damage) => mismatches.extend(damage.why.of_reader()),
             }
             if mismatches.len() == MISMATCHES_MAX {
@@ -158,6 +169,10 @@ impl<B: Bucket> Archive<B> {
             }
         }
         mismatches.pop().map_or(Ok(None), Err)
+    }
+
+    pub(super) async fn head(&self, object: &Object) -> Result<Head, Error> {
+        self.download(vec![*object], 1).open(object).await.map(|(head, _)| head)
     }
 
     /// Returns the head of the newest object of a cluster.
@@ -168,12 +183,18 @@ impl<B: Bucket> Archive<B> {
         Ok(self.newest_head(&objects).await?.map(|(_, head)| head))
     }
 
-    /// Reads a whole object, which authenticates it.
+    /// Reads a whole object, which authenticates it. One wrong response does not count as damage.
     pub(super) async fn read_through(&self, object: &Object) -> Result<Head, Error> {
-        let mut download = self.download(vec![*object], 2);
-        let (head, mut blocks) = download.open(object).await?;
-        while blocks.next().await?.is_some() {}
-        Ok(head)
+        let read = async || {
+            let mut download = self.download(vec![*object], 2);
+            let (head, mut blocks) = download.open(object).await?;
+            while blocks.next().await?.is_some() {}
+            Ok(head)
+        };
+        match read().await {
+            Err(Error::Damaged(_)) => read().await,
+            other => other,
+        }
     }
 }
 

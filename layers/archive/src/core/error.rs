@@ -22,6 +22,8 @@ pub enum Error {
     OtherRelease,
     #[error("{0}")]
     Damaged(Damage),
+    #[error("the bucket has lost or damaged the last upload")]
+    Lost,
     #[error("the archive has the data of cluster {0}, which this cluster does not continue")]
     OtherCluster(ClusterId),
     #[error(
@@ -42,6 +44,8 @@ pub enum Error {
     Gap(Point),
     #[error("the cluster has skipped that revision")]
     Skipped,
+    #[error("a coordinator's clock was wrong, so that time is ambiguous")]
+    WrongClock,
 }
 
 /// A point in the history of a cluster.
@@ -67,7 +71,7 @@ pub enum Flaw {
     Truncated,
     #[error("is damaged, or was stored under another name")]
     Corrupt,
-    #[error("belongs to another history of the cluster")]
+    #[error("contradicts another object; a copy of a disk may have uploaded one of them")]
     OtherHistory,
     #[error("gives a state that differs from the cluster's fingerprint")]
     OtherFingerprint,

@@ -19,6 +19,7 @@ use chacha20poly1305::XChaCha20Poly1305;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::exact;
 use quorate_protocol::ids::Index;
+use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::source::Position;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, supports, with_protocol_version};
@@ -80,6 +81,8 @@ pub(super) struct Mark {
     /// The hash of the last entry, unless the log had dropped it. After a rollback of all disks, a cluster reuses the ids
     /// of entries, but their times and tokens differ.
     pub(super) entry: Option<u64>,
+    /// Reveals such a rollback after the log has dropped the last entry.
+    pub(super) period: Option<Period>,
 }
 
 impl Mark {
@@ -89,6 +92,10 @@ impl Mark {
 
     pub(super) fn index(&self) -> Index {
         self.position.applied.index
+    }
+
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
+        self.position == other.position && self.ends_with(other.position.applied, other.entry)
     }
 
     /// Returns whether the entry with this id and hash may be the last one of this state.

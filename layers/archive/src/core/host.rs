@@ -23,8 +23,9 @@ pub struct Confirmed {
 pub enum Job {
     Segments,
     Snapshots,
-    Retention,
-    /// Compares the uploads with the listing.
+    /// Looks for the last upload in the listing.
+    Listing,
+    /// Reads objects back, and deletes old ones.
     Check,
     /// Looks at the folders of other clusters.
     Neighbours,

@@ -3,8 +3,10 @@
 //! * `name`, `format`: the name and the contents of an object.
 //! * `bucket`: the interface to object storage.
 //! * `archive`: lists, writes and reads the objects of a bucket.
+//! * `forks`: finds objects that contradict each other.
 //! * `replay`: restores a state, and finds the times that can be restored.
 //! * `retention`: deletes old objects.
+//! * `checker`: reads new objects back.
 //! * `host`, `uploader`: the machine around an uploader, and the task that keeps the archive up to date.
 
 mod error;
@@ -12,8 +14,10 @@ mod name;
 mod format;
 mod bucket;
 mod archive;
+mod forks;
 mod replay;
 mod retention;
+mod checker;
 mod host;
 mod uploader;
 

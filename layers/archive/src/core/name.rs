@@ -64,6 +64,14 @@ impl Name {
     }
 }
 
+impl Object {
+    /// Returns whether this is one of the damaged objects.
+    pub(super) fn is_among(&self, damage: &[Damage]) -> bool {
+        let path = self.name.to_string();
+        damage.iter().any(|it| it.path == path)
+    }
+}
+
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, index, revision, time, after } = self;

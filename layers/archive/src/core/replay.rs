@@ -16,6 +16,7 @@ use quorate_store::{Loading, Store};
 use super::archive::{Archive, Download, Folder, PIECES_AHEAD, unless_damaged};
 use super::bucket::Bucket;
 use super::error::{Damage, Error, Flaw, Point};
+use super::forks;
 use super::format::Mark;
 use super::name::{Name, Object, chain};
 
@@ -113,12 +114,14 @@ impl<B: Bucket> Archive<B> {
                 other => other?,
             };
             let Some((_, head)) = head else { continue };
-            let began = objects.iter().map(|it| it.name.time).min();
-            // A predecessor that has uploaded since then has continued beside its successor.
-            let has_ended = |it: &&Folder| it.objects().map(|it| it.name.time).max() <= began;
-            let ended = folders.iter().filter(has_ended).map(|it| it.cluster);
-            let list = if has_begun(successor) { &mut superseded } else { &mut replaced };
-            list.extend(ended.filter(|it| head.settings.lineage.succeeds(*it)));
+            let lineage = head.settings.lineage;
+            for earlier in folders.iter().filter(|it| lineage.succeeds(it.cluster)) {
+                if !has_begun(successor) {
+                    replaced.push(earlier.cluster);
+                } else if lineage.has_replaced(earlier.cluster, earlier.last_revision()) {
+                    superseded.push(earlier.cluster);
+                }
+            }
         }
         let oldest = folders.first().and_then(first);
         folders.retain(|it| has_begun(it) && !superseded.contains(&it.cluster));
@@ -140,23 +143,33 @@ impl<'a, B: Bucket> Replay<'a, B> {
     /// Restores one state. A time after the last upload gives the end of the archive.
     pub async fn restore(&mut self, until: Until) -> Result<Restored, Error> {
         self.archive.newest_head(&self.folder.snapshots).await?;
-        let restored = loop {
+        self.find_forks(&self.folder.segments).await?;
+        let (base, restored) = loop {
             let mut usable = self.folder.snapshots.iter().filter(|it| self.is_usable(it));
             let Some(snapshot) = usable.clone().rfind(|it| until.includes(&it.name)) else {
                 return Err(usable
                     .next()
                     .map_or(Error::NoSnapshot, |it| Error::TooEarly(it.name.point())));
             };
-            if let Some(restored) =
-                self.replay(snapshot, until, &mut |_| ControlFlow::Continue(())).await?
+            self.find_forks(&[*snapshot]).await?;
+            if self.is_usable(snapshot)
+                && let Some(restored) =
+                    self.replay(snapshot, until, &mut |_| ControlFlow::Continue(())).await?
             {
-                break restored;
+                break (snapshot.name.index, restored);
             }
         };
         let may_lack_entries =
             restored.is_before_gap || (restored.is_end && self.folder.is_replaced);
+        let is_out_of_order = |it: &Object| match until.includes(&it.name) {
+            true => it.name.index > restored.store.applied().index,
+            false => it.name.index < base,
+        };
         match until {
             Until::Time(_) if may_lack_entries => Err(Error::Gap(restored.point())),
+            Until::Time(_) if self.folder.segments.iter().any(is_out_of_order) => {
+                Err(Error::WrongClock)
+            }
             Until::Revision(wanted) => match restored.store.revision().cmp(&wanted) {
                 Ordering::Less => Err(Error::Gap(restored.point())),
                 Ordering::Equal => Ok(restored),
@@ -169,6 +182,8 @@ impl<'a, B: Bucket> Replay<'a, B> {
     /// Replays all entries. `visit` may see the same state again after a damaged object.
     pub async fn inspect(&mut self, visit: Visit<'_>) -> Result<Inspection, Error> {
         self.archive.newest_head(&self.folder.snapshots).await?;
+        self.find_forks(&self.folder.segments).await?;
+        self.find_forks(&self.folder.snapshots).await?;
         let mut found = Inspection::default();
         let mut reached = None;
         let snapshots = &self.folder.snapshots;
@@ -204,7 +219,16 @@ impl<'a, B: Bucket> Replay<'a, B> {
     }
 
     fn is_usable(&self, object: &Object) -> bool {
-        self.damage.iter().all(|it| it.path != object.name.to_string())
+        !object.is_among(&self.damage)
+    }
+
+    async fn find_forks(&mut self, objects: &[Object]) -> Result<(), Error> {
+        for damage in forks::find(self.archive, objects, &self.folder.segments).await? {
+            if !self.damage.contains(&damage) {
+                self.damage.push(damage);
+            }
+        }
+        Ok(())
     }
 
     /// Replays from one snapshot. Returns `None` if it has found another damaged object.
@@ -214,10 +238,10 @@ impl<'a, B: Bucket> Replay<'a, B> {
         until: Until,
         visit: Visit<'_>,
     ) -> Result<Option<Restored>, Error> {
-        let segments =
-            chain(self.folder.segments.iter().filter(|it| self.is_usable(it)), snapshot.name.index);
-        let mut download =
-            self.archive.download([&[*snapshot], &segments[..]].concat(), PIECES_AHEAD);
+        let usable = self.folder.segments.iter().filter(|it| self.is_usable(it));
+        let segments = chain(&Vec::from_iter(usable.copied()), snapshot.name.index);
+        let objects = [&[*snapshot], &segments[..]].concat();
+        let mut download = self.archive.download(objects, PIECES_AHEAD);
         let run = async {
             let (mut restored, mut mark) = load(&mut download, snapshot).await?;
             let mut flow = visit(&restored.store);
@@ -233,8 +257,7 @@ impl<'a, B: Bucket> Replay<'a, B> {
                 restored.is_end && self.folder.objects().any(|it| it.name.index > mark.index());
             Ok(restored)
         };
-        let outcome = unless_damaged(run.await)?;
-        Ok(outcome.map_err(|damage| self.damage.push(damage)).ok())
+        Ok(unless_damaged(run.await)?.map_err(|damage| self.damage.push(damage)).ok())
     }
 }
 
@@ -265,9 +288,7 @@ async fn apply(
 ) -> Result<ControlFlow<()>, Error> {
     let (head, mut blocks) = download.open(segment).await?;
     let previous = head.previous.expect("the head fits the name of a segment");
-    let continues = previous.position == mark.position
-        && mark.ends_with(previous.position.applied, previous.entry);
-    if previous.index() == mark.index() && !continues {
+    if previous.index() == mark.index() && !mark.agrees_with(&previous) {
         return Err(segment.name.damaged(Flaw::OtherHistory));
     }
     let store = &mut restored.store;

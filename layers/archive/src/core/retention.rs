@@ -1,7 +1,6 @@
 //! Deletes the objects that are no longer needed to restore any time in the period of retention.
 //!
-//! Retention runs when an uploader starts and after each snapshot. It first reads the newest snapshot back. It uses only the bucket's timestamps, so a
-//! machine with a wrong clock cannot delete too much.
+//! Retention uses only the bucket's timestamps, so a machine with a wrong clock cannot delete too much.
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorate_protocol::ids::Index;
@@ -9,23 +8,20 @@ use quorate_protocol::time::Millis;
 
 use super::archive::{Archive, unless_damaged};
 use super::bucket::Bucket;
-use super::error::{Error, Flaw};
-use super::name::{Name, Object};
+use super::error::Error;
+use super::name::Object;
 
 /// The number of deletions in flight.
 const DELETIONS_MAX: usize = 8;
 
-/// Reads a new snapshot back, and then deletes what is older than `keep`. A snapshot that seems damaged is not deleted
-/// early, because the bucket may only have answered one request wrongly.
+/// Deletes what is older than `keep`, counted from the snapshot that was read back and `verified`.
 pub(super) async fn run<B: Bucket>(
     archive: &Archive<B>,
-    new: Name,
+    snapshots: &[Object],
+    verified: &Object,
     keep: Millis,
 ) -> Result<(), Error> {
-    let snapshots = archive.snapshots(new.cluster).await?;
-    let verified =
-        snapshots.iter().find(|it| it.name == new).ok_or_else(|| new.damaged(Flaw::Missing))?;
-    archive.read_through(verified).await?;
+    let new = verified.name;
     // The period begins within the segments that follow the newest old snapshot, so that one must be intact too.
     let is_old = |it: &&Object| it.name <= new && verified.modified.since(it.modified) >= keep;
     let mut oldest = None;
@@ -38,7 +34,7 @@ pub(super) async fn run<B: Bucket>(
     let Some(oldest) = oldest else { return Ok(()) };
     let segments = archive.segments(new.cluster, Index(0)).await?;
     // The snapshots go first. Without its segments, a snapshot would look like the start of a gap.
-    for objects in [&snapshots, &segments] {
+    for objects in [snapshots, &segments] {
         let expired = objects.iter().filter(|it| it.name < oldest.name);
         let deletions =
             stream::iter(expired).map(async |it| archive.bucket.delete(&it.name.to_string()).await);

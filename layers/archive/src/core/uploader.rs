@@ -4,18 +4,18 @@
 //! bucket. When it starts, after each error, and every few minutes, it looks at the archive to decide how to continue:
 //!
 //! * If the log has the archive's last entry, the next segment follows that entry.
-//! * If the log has dropped that entry, or an object is lost, the uploader starts with a new snapshot.
-//! * If the cluster has another entry in its place, or ends before it, the disks were rolled back. The archive then has
+//! * If the log has dropped that entry, or an object is lost or damaged, the uploader starts with a new snapshot.
+//! * If the cluster has another entry or period in its place, or ends before it, the disks were rolled back. The archive then has
 //!   the only copy of some writes. A record in the store stops all uploads and all deletions of this cluster.
 //!
-//! Later snapshots and retention run beside the segments, because they take long.
+//! Later snapshots and the [`Checker`] run beside the segments, because they take long.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::pin::pin;
 
 use futures::channel::mpsc;
-use futures::future::{Either, pending, select};
+use futures::future::{Either, join, select};
 use futures::stream::StreamExt as _;
 use quorate_protocol::entry::{Frame, count_frames, decode_frames, first_frames};
 use quorate_protocol::ids::Index;
@@ -25,11 +25,11 @@ use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::archive::{Archive, unless_damaged};
 use super::bucket::Bucket;
+use super::checker::{Broken, Checker, Newest};
 use super::error::{Error, Flaw, Point};
 use super::format::{Head, Mark};
 use super::host::{Event, Host, Job};
 use super::name::{Name, Object, chain};
-use super::retention;
 
 /// The number of bytes that one call reads from the log. The log writes nothing meanwhile.
 const BATCH_BYTES: u32 = 256 << 10;
@@ -38,6 +38,9 @@ const BATCH_BYTES: u32 = 256 << 10;
 const RETRY_MIN: Millis = Millis(250);
 const RETRY_MAX: Millis = Millis(16_000);
 
+/// The node keeps its log for the archive only if it is asked this often.
+const REMINDER_INTERVAL: Millis = Millis(10_000);
+
 /// The timing of an uploader.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
@@ -45,7 +48,7 @@ pub struct Schedule {
     pub interval: Millis,
     /// The period of retention.
     pub keep: Millis,
-    /// The uploader looks at the archive again before a segment, if it has not done so for this long. A snapshot that has
+    /// The uploader looks at the archive this often, unless nothing has changed. A snapshot or a check that has
     /// failed is not repeated sooner either.
     pub check_interval: Millis,
     /// A snapshot is due when the segments since the last one are larger than it, and larger than this.
@@ -76,23 +79,19 @@ struct Tail {
     settings_version: u64,
     /// When the uploader last looked at the archive. This is the wall clock, which jumps if a virtual machine is resumed.
     checked_at: Timestamp,
+    /// Whether that look found no problem, and nothing was uploaded since. The next look then waits for a write.
+    is_settled: bool,
     /// The time and the length of the last snapshot.
     snapshot: (Timestamp, u64),
     /// The number and the total length of the segments since then.
     segments: (usize, u64),
 }
 
-/// The long work that runs beside the segments.
-enum Work {
-    Upload(TransferOpened),
-    Retain(Name),
-}
-
 /// The relation of the node's history to the end of the archive.
 enum Comparison {
     Same,
     /// The log no longer has that entry.
-    Unknown,
+    Dropped,
     RolledBack,
 }
 
@@ -106,16 +105,10 @@ pub struct Uploader<'a, H, B> {
     kept: Cell<Option<Index>>,
     /// The earliest time for another snapshot. `None` while one is in progress.
     snapshot_after: Cell<Option<Moment>>,
-    /// The snapshots that could not be read back.
-    damaged: RefCell<Vec<Name>>,
-    /// Set if a snapshot was lost, so that the segments may have no base.
-    must_check: Cell<bool>,
-    /// Whether the last look at the archive has found a problem. The next one then does not wait for a write.
-    has_found_problem: Cell<bool>,
-    /// Whether retention has been asked for once.
-    has_begun: Cell<bool>,
-    /// The names and lengths of the segments since the last look at the archive.
-    uploaded: RefCell<Vec<(Name, u64)>>,
+    /// The checker's next task.
+    unchecked: RefCell<Option<Newest>>,
+    /// The checker's request for a snapshot.
+    broken: RefCell<Option<Broken>>,
 }
 
 impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
@@ -127,29 +120,27 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             schedule,
             kept: Cell::new(None),
             snapshot_after,
-            damaged: RefCell::default(),
-            must_check: Cell::new(false),
-            has_found_problem: Cell::new(false),
-            has_begun: Cell::new(false),
-            uploaded: RefCell::default(),
+            unchecked: RefCell::default(),
+            broken: RefCell::default(),
         }
     }
 
     /// Runs until it meets an error that needs an operator. It has reported that error too.
     pub async fn run(&self) -> Error {
-        let (sender, work) = mpsc::unbounded();
-        match select(pin!(self.keep_uploading(&sender)), pin!(self.keep_working(work))).await {
+        let (sender, opened) = mpsc::unbounded();
+        let beside = join(self.keep_uploading_snapshots(opened), self.keep_checking());
+        match select(pin!(self.keep_uploading(&sender)), pin!(beside)).await {
             Either::Left((error, _)) => error,
-            Either::Right((never, _)) => match never {},
+            Either::Right(((never, _), _)) => match never {},
         }
     }
 
-    async fn keep_uploading(&self, work: &mpsc::UnboundedSender<Work>) -> Error {
+    async fn keep_uploading(&self, snapshots: &mpsc::UnboundedSender<TransferOpened>) -> Error {
         let mut tail = None;
         let mut retry = RETRY_MIN;
         loop {
             let begun = self.host.now();
-            let outcome = self.step(tail.take(), work).await;
+            let outcome = self.step(tail.take(), snapshots).await;
             self.kept.set(outcome.as_ref().ok().map(|it| it.end.index()));
             self.host.report(Event::Ended(Job::Segments, outcome.clone().map(drop)));
             let pause = match outcome {
@@ -166,7 +157,15 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
                     Millis(retry.0 / 2)
                 }
             };
-            self.host.rest(pause).await;
+            select(pin!(self.host.rest(pause)), pin!(self.keep_reminding())).await;
+        }
+    }
+
+    async fn keep_reminding(&self) -> Infallible {
+        loop {
+            self.host.sleep(REMINDER_INTERVAL).await;
+            // The next step reports any error.
+            drop(self.position().await);
         }
     }
 
@@ -174,18 +173,16 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
     async fn step(
         &self,
         tail: Option<Tail>,
-        work: &mpsc::UnboundedSender<Work>,
+        snapshots: &mpsc::UnboundedSender<TransferOpened>,
     ) -> Result<Tail, Error> {
-        let mut tail = match tail.filter(|_| !self.must_check.take()) {
+        let mut tail = match tail.filter(|_| self.broken.borrow().is_none()) {
             Some(tail) => tail,
-            None => self.resume(None, work).await?,
+            None => self.resume(None).await?,
         };
         let is_check_due =
             self.host.clock().0.abs_diff(tail.checked_at.0) >= self.schedule.check_interval.0;
-        if is_check_due
-            && (self.has_found_problem.get() || self.is_behind(&tail, self.position().await?))
-        {
-            tail = self.resume(Some(tail.end), work).await?;
+        if is_check_due && (!tail.is_settled || self.is_behind(&tail, self.position().await?)) {
+            tail = self.resume(Some(tail.end)).await?;
         }
         let mut asked_at = self.host.now();
         if self.is_behind(&tail, self.position().await?) {
@@ -197,7 +194,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             match (snapshot, &uploaded) {
                 (Some(opened), Ok(_)) => {
                     self.snapshot_after.set(None);
-                    drop(work.unbounded_send(Work::Upload(opened)));
+                    drop(snapshots.unbounded_send(opened));
                 }
                 (Some(opened), Err(_)) => self.host.close(opened.session).await,
                 (None, _) => {}
@@ -230,21 +227,18 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
 
     /// Finds the end of the archive, and starts with a snapshot if no segment can follow it. `known` is the end of this
     /// uploader's last object.
-    async fn resume(
-        &self,
-        known: Option<Mark>,
-        work: &mpsc::UnboundedSender<Work>,
-    ) -> Result<Tail, Error> {
+    async fn resume(&self, known: Option<Mark>) -> Result<Tail, Error> {
         let checked_at = self.host.clock();
         let cluster = self.host.cluster();
-        let mut snapshots = self.archive.snapshots(cluster).await?;
-        snapshots.retain(|it| !self.damaged.borrow().contains(&it.name));
+        let broken = self.broken.take();
+        let snapshots = self.archive.snapshots(cluster).await?;
         let base = self.archive.newest_head(&snapshots).await?;
         let from = base.as_ref().map_or(Index(0), |(snapshot, _)| snapshot.name.index);
         let mut segments = self.archive.segments(cluster, from).await?;
-        self.check_uploads(&mut segments, from).await?;
         let last = self.last_intact(&mut segments).await?;
         let last = base.iter().cloned().chain(last).max_by_key(|(object, _)| object.name);
+        let is_listed = known.map(|it| it.index()) <= last.as_ref().map(|(it, _)| it.name.index);
+        self.host.report(Event::Ended(Job::Listing, is_listed.then_some(()).ok_or(Error::Lost)));
         let confirmed = self.host.confirm().await?;
         if confirmed.is_stopped {
             return Err(Error::RolledBack);
@@ -252,10 +246,10 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
         let neighbours = self.check_neighbours(last.is_none()).await;
         let Some((last, head)) = last else {
             neighbours?;
-            return self.start_again(None, work).await;
+            return self.start_again(None).await;
         };
         // A cluster that has a folder keeps uploading, because its own writes need a copy too.
-        self.has_found_problem.update(|it| it || neighbours.is_err());
+        let is_settled = is_listed && neighbours.is_ok();
         self.host.report(Event::Ended(Job::Neighbours, neighbours));
         let comparison = match known {
             Some(known) if known == head.end => Comparison::Same,
@@ -265,20 +259,24 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             self.host.stop().await?;
             return Err(Error::RolledBack);
         }
-        let Some((base, _)) = base else { return self.start_again(None, work).await };
+        let Some((base, _)) = base else { return self.start_again(None).await };
         let chain = chain(&segments, from);
         let reached = chain.last().unwrap_or(&base).name;
-        if matches!(comparison, Comparison::Unknown) || reached.index < last.name.index {
-            return self.start_again(Some(reached.point()), work).await;
+        if matches!(comparison, Comparison::Dropped) || reached.index < last.name.index {
+            return self.start_again(Some(reached.point())).await;
         }
-        // The uploader of this snapshot may have stopped before it could read it back.
-        if !self.has_begun.replace(true) {
-            drop(work.unbounded_send(Work::Retain(base.name)));
+        // Another snapshot of the same state would contradict the same object.
+        let would_repeat =
+            |it: &Broken| it.damage.why == Flaw::OtherHistory && confirmed.index == from;
+        if let Some(broken) = broken.filter(|it| it.base == base.name && !would_repeat(it)) {
+            return self.start_again(broken.reached).await;
         }
+        self.unchecked.replace(Some(Newest { base: base.name, segments }));
         Ok(Tail {
             end: head.end,
             settings_version: head.settings.version,
             checked_at,
+            is_settled,
             snapshot: (base.name.time, base.bytes),
             segments: (chain.len(), chain.iter().map(|it| it.bytes).fold(0, u64::saturating_add)),
         })
@@ -290,37 +288,12 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
         segments: &mut Vec<Object>,
     ) -> Result<Option<(Object, Head)>, Error> {
         while let Some(last) = segments.last() {
-            // One wrong response must not hide the entries that reveal a rollback.
-            for _ in 0..2 {
-                if let Ok(head) = unless_damaged(self.archive.read_through(last).await)? {
-                    return Ok(Some((*last, head)));
-                }
+            if let Ok(head) = unless_damaged(self.archive.read_through(last).await)? {
+                return Ok(Some((*last, head)));
             }
             segments.pop();
         }
         Ok(None)
-    }
-
-    /// Removes the segments from a listing, and from the bucket, that do not have the length that this uploader has sent.
-    /// Reports those and the missing ones. The listing begins at `from`.
-    async fn check_uploads(&self, segments: &mut Vec<Object>, from: Index) -> Result<(), Error> {
-        let mut outcome = Ok(());
-        let uploaded = self.uploaded.borrow().clone();
-        for (name, bytes) in uploaded.iter().filter(|(name, _)| name.index > from) {
-            match segments.iter().position(|it| it.name == *name) {
-                None => outcome = Err(name.damaged(Flaw::Missing)),
-                Some(at) if segments[at].bytes != *bytes => {
-                    self.archive.bucket.delete(&name.to_string()).await?;
-                    segments.remove(at);
-                    outcome = Err(name.damaged(Flaw::Truncated));
-                }
-                Some(_) => {}
-            }
-        }
-        self.uploaded.take();
-        self.has_found_problem.set(outcome.is_err());
-        self.host.report(Event::Ended(Job::Check, outcome));
-        Ok(())
     }
 
     /// Fails if the archive has a cluster that is not a predecessor: a successor, or an unrelated one. If this cluster
@@ -352,9 +325,12 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
         if confirmed < end.index() {
             return Ok(Comparison::RolledBack);
         }
-        let Applied { position: own, before, .. } = self.read(Some(end.index()), 1).await?;
+        let Applied { position: own, before, period, .. } = self.read(Some(end.index()), 1).await?;
         if own.applied.index < end.index() {
             return Err(lags());
+        }
+        if period.zip(end.period).is_some_and(|(own, archived)| own != archived) {
+            return Ok(Comparison::RolledBack);
         }
         let found = self.entry_at(end.index()).await?;
         Ok(match found {
@@ -368,60 +344,54 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             _ if own.applied < end.position.applied || own.revision < end.position.revision => {
                 Comparison::RolledBack
             }
-            _ => Comparison::Unknown,
+            _ => Comparison::Dropped,
         })
     }
 
     /// Uploads a snapshot as the base of new segments. `reached` is the last point that the archive can restore.
-    async fn start_again(
-        &self,
-        reached: Option<Point>,
-        work: &mpsc::UnboundedSender<Work>,
-    ) -> Result<Tail, Error> {
+    async fn start_again(&self, reached: Option<Point>) -> Result<Tail, Error> {
         // The snapshot keeps the log that follows it.
         self.kept.set(None);
         let (name, tail) = self.upload_snapshot(self.host.open().await?).await?;
         if let Some(reached) = reached {
             self.host.report(Event::Gap(reached, name.point()));
         }
-        self.has_begun.set(true);
-        drop(work.unbounded_send(Work::Retain(name)));
+        self.kept.set(Some(name.index));
         Ok(tail)
     }
 
-    async fn keep_working(&self, mut work: mpsc::UnboundedReceiver<Work>) -> Infallible {
-        // The snapshot after which retention has failed.
-        let mut unfinished = None;
+    async fn keep_uploading_snapshots(
+        &self,
+        mut snapshots: mpsc::UnboundedReceiver<TransferOpened>,
+    ) -> Infallible {
         loop {
-            let retry = async move {
-                let Some(name) = unfinished else { return pending().await };
-                self.host.sleep(self.schedule.check_interval).await;
-                Some(Work::Retain(name))
-            };
-            let next = select(work.next(), pin!(retry)).await.factor_first().0;
-            let name = match next.expect("the sender outlives this task") {
-                Work::Retain(name) => name,
-                Work::Upload(opened) => {
-                    let uploaded = self.upload_snapshot(opened).await.map(|(name, _)| name);
-                    // The next look at the archive finds the snapshot, or finds that one is still due.
-                    self.snapshot_after.set(Some(self.host.now() + self.schedule.check_interval));
-                    self.host.report(Event::Ended(Job::Snapshots, uploaded.clone().map(drop)));
-                    let Ok(name) = uploaded else { continue };
-                    name
-                }
-            };
-            let outcome = retention::run(self.archive, name, self.schedule.keep).await;
-            let is_lost = matches!(outcome, Err(Error::Damaged(_)));
-            if is_lost {
-                self.damaged.borrow_mut().push(name);
+            let opened = snapshots.next().await.expect("the sender outlives this task");
+            let uploaded = self.upload_snapshot(opened).await.map(drop);
+            // The next look at the archive finds the snapshot, or finds that one is still due.
+            self.snapshot_after.set(Some(self.host.now() + self.schedule.check_interval));
+            self.host.report(Event::Ended(Job::Snapshots, uploaded));
+        }
+    }
+
+    async fn keep_checking(&self) -> Infallible {
+        let Schedule { interval, check_interval, keep, .. } = self.schedule;
+        let mut checker = Checker::new(self.archive, keep);
+        let mut pause = interval;
+        loop {
+            self.host.sleep(std::mem::replace(&mut pause, interval)).await;
+            let Some(newest) = self.unchecked.take() else { continue };
+            let outcome = checker.check(&newest).await.and_then(|broken| {
+                let Some(broken) = broken else { return Ok(()) };
+                let error = Error::Damaged(broken.damage.clone());
+                self.broken.replace(Some(broken));
+                Err(error)
+            });
+            if outcome.is_err() {
+                self.unchecked.borrow_mut().get_or_insert(newest);
+                // A bucket that damages everything must not get one snapshot after another.
+                pause = check_interval;
             }
-            unfinished = (outcome.is_err() && !is_lost).then_some(name);
-            self.host.report(Event::Ended(Job::Retention, outcome));
-            // A bucket that damages everything gets only one snapshot between two looks.
-            if is_lost && self.damaged.borrow().len() > 1 {
-                self.host.sleep(self.schedule.check_interval).await;
-            }
-            self.must_check.update(|it| it || is_lost);
+            self.host.report(Event::Ended(Job::Check, outcome));
         }
     }
 
@@ -438,10 +408,12 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             };
             let bytes = self.archive.write((name, &head), self.host.nonce(), next).await?;
             self.host.report(Event::Snapshot(name, bytes));
+            self.unchecked.replace(Some(Newest { base: name, segments: Vec::new() }));
             let tail = Tail {
                 end: head.end,
                 settings_version: head.settings.version,
                 checked_at: self.host.clock(),
+                is_settled: false,
                 snapshot: (name.time, bytes),
                 segments: (0, 0),
             };
@@ -472,9 +444,14 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             Ok(Some(batch))
         };
         let bytes = self.archive.write((name, &head), self.host.nonce(), next).await?;
-        self.uploaded.borrow_mut().push((name, bytes));
         let segments = (tail.segments.0 + 1, tail.segments.1.saturating_add(bytes));
-        Ok(Tail { end: head.end, settings_version: head.settings.version, segments, ..tail })
+        Ok(Tail {
+            end: head.end,
+            settings_version: head.settings.version,
+            segments,
+            is_settled: false,
+            ..tail
+        })
     }
 
     /// Returns the name and the head of an object that ends at `position`.
@@ -494,7 +471,8 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
                 .fold(self.host.clock(), Timestamp::max),
             after: previous.map(|it| it.index()),
         };
-        let end = Mark { position, entry: last.map(|(_, hash)| hash) };
+        let period = self.read(Some(position.applied.index), 1).await?.period;
+        let end = Mark { position, entry: last.map(|(_, hash)| hash), period };
         Ok((
             name,
             Head { previous, end, settings: self.host.settings(), machines: self.host.machines() },

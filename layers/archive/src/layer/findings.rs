@@ -13,5 +13,6 @@ quorate_protocol::kinds! {
         "if this cluster lacks data that it should have, run `quorate recover`; otherwise give it another path in --archive";
     ARCHIVE_STOPPED = "archive_stopped", Degraded, Cluster,
         "The archive has writes that the cluster has lost. To protect them, the cluster uploads and deletes nothing.",
-        "run `quorate recover`, and choose the archive or the machines' data: see docs/runbooks/recover.md";
+        "run `quorate recover`, and choose the archive or the machines' data: see docs/runbooks/recover.md. If a copy of these \
+         disks has written to the archive, stop that copy, and choose the machines' data";
 }

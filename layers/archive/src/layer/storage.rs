@@ -9,6 +9,7 @@ use futures::TryStreamExt as _;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::buffered::BufWriter;
+use object_store::client::HttpError;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -135,6 +136,7 @@ fn describe(error: &(dyn std::error::Error + 'static)) -> String {
         root.to_string().chars().filter(|it| !it.is_control()).take(QUOTED_CHARS_MAX).collect();
     let Some(request) = causes().find_map(|it| it.downcast_ref::<RetryError>()) else {
         return match root.downcast_ref::<std::io::Error>() {
+            Some(_) if causes().any(<dyn std::error::Error>::is::<HttpError>) => text,
             Some(_) => {
                 format!("{text}; check that its directory exists, and that this process may use it")
             }
@@ -198,12 +200,13 @@ impl Bucket for Storage {
     }
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
-        call_with(
-            "read",
-            (range.end - range.start) as usize,
-            found(self.0.get_range(&path.into(), range)),
-        )
-        .await
+        let bytes = (range.end - range.start) as usize;
+        let read = call_with("read", bytes, found(self.0.get_range(&path.into(), range))).await;
+        read.map_err(|why| {
+            Error::Bucket(format!(
+                "{why}. If only the object {path} keeps failing, move it out of the archive"
+            ))
+        })
     }
 
     async fn put(

@@ -155,7 +155,11 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
         0
     };
     let why = match node.shard {
-        Some(id) => format!("is {id} of another sharded cluster, or was removed from this one"),
+        Some(id) => format!(
+            "is {id} of another sharded cluster, or was removed from this one (if you have just recovered it, keep its data, \
+             and run `quorate shard resume {}` with its address in --server)",
+            id.0
+        ),
         None if node.keys > 0 => format!("is not empty: it has {}", counted(node.keys, "key")),
         None if node.memory.leases > 0 => "is not empty: it has leases".to_owned(),
         None if node.memory.keys > version_bytes => {

@@ -123,7 +123,9 @@ impl Cluster {
         });
         let known = read.after.filter(|after| (*base..=position.applied.index).contains(after));
         let step = known.and_then(|after| self.history.get((after.0 as usize).checked_sub(1)?));
-        Applied { position, before: step.map(|it| (it.entry.id, it.position.fingerprint)), entries }
+        let before = step.map(|it| (it.entry.id, it.position.fingerprint));
+        let period = read.after.and_then(|after| store.period_of(after));
+        Applied { position, before, period, entries }
     }
 
     pub(super) fn open(&mut self, node: usize) -> TransferOpened {

@@ -43,7 +43,10 @@ struct Run {
     /// The running uploaders, and when each stops.
     uploaders: Vec<(AbortHandle, Option<Moment>)>,
     idle_until: Moment,
+    /// Whether the archive may have gaps.
     is_harmed: bool,
+    /// Whether an object was lost or damaged.
+    is_damaged: bool,
     /// The last state of the archive before a rollback that has lost some of its entries.
     protected: Option<quorate_protocol::rpc::bulk::Position>,
 }
@@ -63,6 +66,7 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
         uploaders: Vec::new(),
         idle_until: Moment(0),
         is_harmed: false,
+        is_damaged: false,
         protected: None,
     };
     let outcome = Rc::new(Cell::new(None));
@@ -117,6 +121,7 @@ impl Run {
         world.log(|| format!("fault: {fault}"));
         let until = world.executor.now() + Millis(world.draw(|rng| rng.between(1_000, 25_000)));
         self.is_harmed |= HARMFUL.contains(&fault);
+        self.is_damaged |= HARMFUL.contains(&fault) && fault != "cut-log";
         match fault {
             "failover" => self.fail_over(None),
             "overlap" => self.fail_over(Some(until)),
@@ -157,8 +162,17 @@ impl Run {
         let archived = check::restore(&world, Until::End).await?.ok().map(|it| it.store.position());
         let kept = world.draw(|rng| world.cluster.borrow_mut().roll_back(rng));
         world.log(|| format!("rolled back to {kept}"));
-        self.protected = archived.filter(|it| it.applied.index > kept && !self.is_harmed);
+        if world.draw(|rng| rng.percent(50)) {
+            // The cluster overtakes the archive before any uploader sees it.
+            world.elect(0);
+            (0..220).for_each(|_| world.commit());
+        }
+        self.protected = archived.filter(|it| it.applied.index > kept);
         self.fail_over(None);
+        if world.draw(|rng| rng.percent(50)) {
+            self.is_harmed = true;
+            world.draw(|rng| world.cluster.borrow_mut().cut_logs(rng));
+        }
         Ok(())
     }
 
@@ -167,7 +181,9 @@ impl Run {
         let world = Rc::clone(&self.world);
         world.executor.sleep(SETTLE).await;
         self.uploaders.iter().filter(|it| it.1.is_some()).for_each(|it| it.0.abort());
-        if self.is_harmed || world.cluster.borrow().was_rolled_back() {
+        // The uploader must find all other damage by itself. A flipped bit does not show in a listing.
+        let has_flipped = world.figures.borrow().faults.contains_key("flip");
+        if has_flipped || world.cluster.borrow().was_rolled_back() {
             world.log(|| "the operator deletes damaged objects".to_owned());
             check::delete_damaged(&world).await;
             world.executor.sleep(self.schedule.check_interval).await;
@@ -182,8 +198,9 @@ impl Run {
         for _ in 0..5 {
             check::some_state(&world).await?;
         }
-        if world.cluster.borrow().is_stopped || (self.protected.is_some() && !self.is_harmed) {
-            return check::protected(&world, self.protected.filter(|_| !self.is_harmed)).await;
+        let protected = self.protected.filter(|_| !self.is_damaged);
+        if world.cluster.borrow().is_stopped || protected.is_some() {
+            return check::protected(&world, protected).await;
         }
         check::current(&world).await?;
         match self.is_harmed {

@@ -163,6 +163,7 @@ impl World {
     fn add_source(&self, run: &mut Run, live: Option<DiskId>, data: Data) -> usize {
         let settings = Some(self.first_settings[&data.summary.end.cluster].clone());
         run.findings.sources.push(Source {
+            saved_at: None,
             name: String::new(),
             live,
             state: data.summary,
@@ -181,7 +182,7 @@ impl World {
         machines.retain(|end| self.answers(*end));
         let findings = Findings {
             machines: machines.iter().map(|end| self.survey(*end)).collect(),
-            sources: Vec::new(),
+            ..Findings::default()
         };
         let mut run = Run { findings, data: Vec::new(), from: None, machines, retired: 0 };
         for host in self.hosts.values().filter(|it| self.answers(Endpoint::Host(it.name))) {
@@ -216,8 +217,8 @@ impl World {
                 recovery.manner = Manner::Careful;
                 recovery.refused_at.get_or_insert(self.checks.applied.len());
             }
-            Err(Obstacle::NotNamed(others)) => {
-                self.report_failure(format!("the recovery asks for {others:?}"));
+            Err(why @ (Obstacle::NotNamed(_) | Obstacle::ArchiveInUse(_))) => {
+                self.report_failure(format!("the recovery is refused: {why:?}"));
             }
         }
         None
