@@ -2,10 +2,26 @@
 
 use std::sync::Arc;
 
+use quorate_gateway::user_name::derived;
 use quorate_process::Error;
+use quorate_process::port::Port;
+use quorate_protocol::access::Name;
 use quorate_transport::KnownCluster;
+use quorate_transport::listen::certificate::{CertificateFiles, PortTls};
 
+use crate::certificate::open_certificate;
 use crate::layer::Assembly;
+
+/// The port for etcd's API.
+#[derive(Clone, Debug, Default)]
+pub struct EtcdOptions {
+    /// The address, as `HOST:PORT`.
+    pub address: String,
+    /// A certificate to use instead of the machine's.
+    pub certificate: Option<CertificateFiles>,
+    /// A version of etcd to report instead of the default.
+    pub version: Option<String>,
+}
 
 pub(crate) fn start_http(
     address: &str,
@@ -34,13 +50,24 @@ pub(crate) fn start_http(
 }
 
 pub(crate) fn start_etcd(
-    address: &str,
+    EtcdOptions { address, certificate, version }: EtcdOptions,
     assembly: &Assembly<'_>,
     cluster: KnownCluster,
 ) -> Result<(), Error> {
     let process = assembly.process;
-    let Some(port) = process.open_gateway_port(address, "--etcd")? else { return Ok(()) };
-    process.say(&format!("etcd clients can connect to {address}"));
+    let (port, tls) = if let Some(files) = certificate {
+        let own = open_certificate(assembly, "--etcd", files, user_of_common_name)?;
+        // This port is encrypted and requires a login even without --tls, so it needs no --insecure.
+        (Port::open(&address, "--etcd")?, Some(PortTls::Own(own)))
+    } else {
+        let Some(port) = process.open_gateway_port(&address, "--etcd")? else { return Ok(()) };
+        // Local clients need no certificate.
+        let tls = process.tls().filter(|_| !port.bound.ip().is_loopback());
+        (port, tls.map(PortTls::Cluster))
+    };
+    let with_tls = if tls.is_some() { ", with TLS" } else { "" };
+    process.say(&format!("etcd clients can connect to {address}{with_tls}"));
+    let version = version.unwrap_or_else(|| quorate_etcd::VERSION.to_owned());
     let node = assembly.node.clone();
     let number = port.bound.port();
     node.add_status_hook(move |status| status.etcd_port = Some(number));
@@ -50,16 +77,22 @@ pub(crate) fn start_etcd(
     let hosts = assembly.hosts.clone();
     process.spawn("etcd", move || async move {
         let client = connect()?;
-        let measured = Arc::new((client.clone(), node.clone(), relay, extensions));
+        let measured = Arc::new((client.clone(), node.clone(), relay, extensions, version.clone()));
         let metrics: quorate_etcd::Metrics = Box::new(move || {
             let measured = measured.clone();
             Box::pin(async move {
-                let (client, node, relay, extensions) = &*measured;
+                let (client, node, relay, extensions, version) = &*measured;
                 let sources =
                     quorate_http::Sources { client, node, relay: relay.as_ref(), extensions };
-                quorate_http::scrape(sources, Some(quorate_etcd::VERSION), false).await
+                quorate_http::scrape(sources, Some(version), false).await
             })
         });
-        quorate_etcd::serve(port.into_listener()?, cluster, client, node, hosts, metrics).await
+        let config = quorate_etcd::Config { cluster, node, tls, hosts, version, metrics };
+        quorate_etcd::serve(port.into_listener()?, config, client).await
     })
+}
+
+/// Root is mapped too, because its certificates cannot be revoked like those of other users.
+fn user_of_common_name(name: &str) -> Name {
+    name.parse().ok().filter(|it: &Name| !it.is_root()).unwrap_or_else(|| derived(name))
 }

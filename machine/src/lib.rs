@@ -9,6 +9,7 @@
 //! * `standalone`: a server, a node or an observer alone.
 //! * `node`, `server`: run those two roles.
 //! * `layer`: the interface for optional layers; `gateways`: the ports for HTTP and etcd's API.
+//! * `certificate`: a port's own certificate.
 //! * `relay`: the thread that connects clients to other machines.
 //! * `keeper`: the thread that lets `quorate recover` read, retire and replace the data.
 //!
@@ -22,12 +23,16 @@ mod node;
 mod server;
 mod layer;
 mod gateways;
+mod certificate;
 mod relay;
 mod keeper;
 
+pub use certificate::open_certificate;
 pub use embedded::RunningMachine;
+pub use gateways::EtcdOptions;
 pub use layer::{ArchiveState, Assembly, Layer};
 pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
 pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError, exec_again};
+pub use quorate_transport::listen::certificate::CertificateFiles;
 pub use standalone::{Node, Observer, Server};

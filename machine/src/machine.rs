@@ -109,6 +109,7 @@ impl Machine {
             tls: process.tls(),
             progress: process.progress(),
             alphanumeric: self.alphanumeric,
+            first_nodes: 1,
             address: address.clone(),
             servers: cluster,
             node_cluster: cluster_of_node(&data.join("node")),

@@ -10,7 +10,7 @@ use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{KnownCluster, OwnNode};
 
-use crate::gateways;
+use crate::gateways::{self, EtcdOptions};
 use crate::keeper::Keeper;
 use crate::layer::{Additions, ArchiveState, Assembly, Layer};
 
@@ -26,8 +26,7 @@ pub struct NodeOptions {
     pub http_hosts: Vec<String>,
     /// The cluster name that the dashboard shows instead of the cluster id.
     pub cluster_name: Option<String>,
-    /// The address for etcd's API, as `HOST:PORT`.
-    pub etcd: Option<String>,
+    pub etcd: Option<EtcdOptions>,
     /// The size of a log segment. Tests make it small.
     pub log_segment_bytes: u64,
     /// The layers, in the order in which they start.
@@ -114,8 +113,8 @@ pub(crate) fn run(
         let origins = options.http_origins;
         gateways::start_http(address, origins, options.cluster_name, &assembly, cluster.clone())?;
     }
-    if let Some(address) = &options.etcd {
-        gateways::start_etcd(address, &assembly, cluster.clone())?;
+    if let Some(etcd) = options.etcd {
+        gateways::start_etcd(etcd, &assembly, cluster.clone())?;
     }
     let Assembly { node: own, added, .. } = assembly;
     let config = quorate_node::Config {

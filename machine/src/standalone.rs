@@ -22,6 +22,8 @@ pub struct Server {
     pub data: PathBuf,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
+    /// The number of nodes for which a new cluster waits before it accepts requests.
+    pub first_nodes: usize,
     /// Connect clients to the other processes of the cluster, so that they need only this address.
     pub relay: bool,
     pub options: Options,
@@ -30,7 +32,8 @@ pub struct Server {
 impl Server {
     /// Runs the server on this thread until it stops.
     pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
-        let Self { listen, address, cluster, data, alphanumeric, relay, options } = self;
+        let Self { listen, address, cluster, data, alphanumeric, first_nodes, relay, options } =
+            self;
         let known_as = address.clone().unwrap_or_else(|| listen.clone());
         let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
@@ -48,6 +51,7 @@ impl Server {
             tls: process.tls(),
             progress: process.progress(),
             alphanumeric,
+            first_nodes,
             address,
             servers: cluster,
             node_cluster: None,

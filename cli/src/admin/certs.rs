@@ -14,7 +14,7 @@ use quorate_protocol::access::{AccessChange, Name, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
-use quorate_transport::tls::{CERTIFICATE, read_certificate};
+use quorate_transport::tls::{CERTIFICATE, Tls, read_certificate};
 
 use crate::args::{Issue, Renew, Revoke};
 
@@ -82,7 +82,7 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         print_message(&format!("all certificates issued to user {user} so far are revoked"));
         return Ok(Code::Done);
     }
-    let (user, serial) = to_revoke(args)?;
+    let (user, serial) = to_revoke(args, tls)?;
     if tls.serial() == Some(serial) {
         return Err(Failure::usage(own));
     }
@@ -101,7 +101,9 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         }
         None => revoke_at_servers(&client, serial, timeout, &Terminal).await?,
     }
-    print_message(&format!("certificate {serial} is revoked, including all its renewals"));
+    print_message(&format!(
+        "certificate {serial} is revoked, including all renewals with this serial"
+    ));
     Ok(Code::Done)
 }
 
@@ -115,9 +117,16 @@ async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Res
 }
 
 /// The serial of the certificate to revoke, and its user if that is known.
-fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
+fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure> {
     let given = args.certificate.clone().unwrap_or_default();
     if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
+        let is_ours = |it: Serial| it.issued() != Timestamp(0);
+        if !is_ours(serial) && tls.serial().is_some_and(is_ours) {
+            return Err(Failure::usage(format!(
+                "Quorate has not assigned the serial {serial}; for a certificate of a client authority, pass \
+                 its serial from the audit log. For one of this cluster's authority, pass its file"
+            )));
+        }
         if args.of.is_none() {
             print_message(
                 "note: assuming that this serial number belongs to a machine, an observer or root; if \
@@ -129,11 +138,18 @@ fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
     if !given.exists() {
         return Err(Failure::usage(format!(
             "{} does not exist; specify a certificate's directory, its {CERTIFICATE} file, or its \
-             serial number (32 hexadecimal digits)",
+             serial number (the first 32 hexadecimal digits)",
             given.display()
         )));
     }
     let file = if given.is_dir() { given.join(CERTIFICATE) } else { given };
+    if file.exists() && !tls.is_issuer_of(&file) {
+        return Err(Failure::usage(format!(
+            "{} is not a certificate of this cluster's authority; to revoke one of a client authority, \
+             pass its serial from the audit log with --of USER, or use --all-of USER",
+            file.display()
+        )));
+    }
     let (owner, serial) = read_certificate(&file).map_err(Failure::usage)?;
     Ok((owner.name().cloned(), serial))
 }

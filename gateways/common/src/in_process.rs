@@ -49,7 +49,7 @@ impl connection::OwnNode for InProcess {
 
     /// Disables in-process calls while tracing is on, because a trace records only calls that go through a socket.
     fn takes_calls(&self) -> bool {
-        trace_context::recorder().is_none()
+        trace_context::recording() == 0
     }
 
     fn call(

@@ -30,6 +30,7 @@
 
 mod in_process;
 mod passwords;
+pub mod user_name;
 mod ticket;
 mod logins;
 pub mod web;

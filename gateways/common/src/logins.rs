@@ -152,6 +152,7 @@ impl Logins {
         let Some((who, user, key)) = found else {
             return Err(reject(visitor, name.as_ref()).await);
         };
+        self.check_with_store(&Caller::new((who.clone(), u64::MAX), &self.client, visitor)).await?;
         audit::login(&visitor.origin, &who, "was issued a token");
         Ok(passwords::sign_token(&name.expect("it has a user"), &user, &key))
     }
@@ -283,8 +284,12 @@ impl Logins {
         let check = |options| Access::new(&caller.client).check_login(options);
         let is_denied =
             |it: &Result<(), Error>| matches!(it, Err(Error::Refused(Refused::Denied(_))));
+        // Prefer this machine's node, because a stalled peer would delay the request.
+        let is_current = self.node.with_standing(|it| it.is_current);
+        let nearby = caller.client.via(self.node.address()).ok().filter(|_| is_current);
+        let stale = ReadOptions::default().timeout(READ_TIMEOUT).level(Level::Stale);
         let mut checked =
-            check(ReadOptions::default().timeout(READ_TIMEOUT).level(Level::Stale)).await;
+            Access::new(nearby.as_ref().unwrap_or(&caller.client)).check_login(stale).await;
         // The node that served the stale read may not know a new user yet.
         if is_denied(&checked) && caller.who.name().is_some() {
             checked = self.read(check).await;

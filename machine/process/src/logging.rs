@@ -7,23 +7,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_traces::chrome::{SpanLayer, SpanOptions};
+use quorate_traces::chrome::SpanOptions;
 use quorate_traces::record::OnError;
-use quorate_traces::{ChromeTrace, EventLayer, Options, ProcessIdentity, Recorder};
-use quorate_transport::wire::trace_context;
+use quorate_traces::switch::{self, Recording};
+use quorate_traces::{ChromeTrace, Options, ProcessIdentity, Recorder};
+use quorate_transport::listen::recording;
 use tracing::Dispatch;
-use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry};
+use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::error::Error;
 use crate::notify::print_message;
 
-/// The filters for traces, which contain only our own spans and events.
-const SPANS: &str = "off,quorate=trace";
-const EVENTS: &str = "off,quorate=debug";
+/// Traces contain only the spans and events of targets with this prefix.
+const OWN_TARGETS: &str = "quorate";
 
 /// The maximum length of a process name. Longer names are truncated. The recorder appends a number for each start:
 /// `node-1.2`.
@@ -53,40 +52,26 @@ pub struct Trace {
 }
 
 /// Completes the trace when dropped.
-#[derive(Default)]
-pub struct Guard {
-    recorder: Option<Recorder>,
-    spans: Option<ChromeTrace>,
-}
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        drop(self.spans.take());
-        if let Some(recorder) = &self.recorder {
-            recorder.stop();
-        }
-    }
-}
+pub type Guard = Option<Recording>;
 
 /// Starts the log and the trace. A client that runs as a service has no address.
 pub(crate) fn start(role: &str, address: Option<String>, log: &Log) -> Result<Guard, Error> {
     let filter = parse_filter(&log.filter)?;
     let name = address.as_ref().map_or(role.to_owned(), |address| format!("{role}@{address}"));
-    let (layers, guard) =
-        start_trace(&log.trace, &name, ProcessIdentity { address, ..identity_of(role) });
-    subscriber(layers, filter, log.format).init();
+    let identity = ProcessIdentity { address, ..identity_of(role) };
+    let guard = start_trace(&log.trace, &name, identity.clone());
+    subscriber(filter, log.format).init();
+    if guard.is_none() && cfg!(feature = "trace") {
+        recording::allow(identity);
+    }
     Ok(guard)
 }
 
-/// Combines the trace and the log into one subscriber. If there is no trace, no trace layer is added, because even an
-/// empty layer would enable every span and event.
-fn subscriber(layers: Option<Layers>, filter: EnvFilter, format: Format) -> Dispatch {
-    match layers {
-        Some(layers) => {
-            tracing_subscriber::registry().with(layers).with(to_stderr(filter, format)).into()
-        }
-        None => tracing_subscriber::registry().with(to_stderr(filter, format)).into(),
-    }
+fn subscriber(filter: EnvFilter, format: Format) -> Dispatch {
+    tracing_subscriber::registry()
+        .with(switch::layer(OWN_TARGETS))
+        .with(to_stderr(filter, format))
+        .into()
 }
 
 fn to_stderr<S>(filter: EnvFilter, format: Format) -> impl Layer<S>
@@ -106,9 +91,9 @@ pub fn trace_only(role: &str, asked: &Trace) -> Guard {
     let mut number = [0; 4];
     getrandom::fill(&mut number).expect("the system gives out randomness");
     let name = format!("{role}-{:08x}", u32::from_le_bytes(number));
-    let (layers, guard) = start_trace(asked, &name, identity_of(role));
-    if let Some(layers) = layers {
-        tracing_subscriber::registry().with(layers).init();
+    let guard = start_trace(asked, &name, identity_of(role));
+    if guard.is_some() {
+        tracing_subscriber::registry().with(switch::layer(OWN_TARGETS)).init();
     }
     guard
 }
@@ -117,23 +102,20 @@ fn identity_of(role: &str) -> ProcessIdentity {
     ProcessIdentity { role: role.to_owned(), ..ProcessIdentity::default() }
 }
 
-/// The layers that write the trace.
-type Layers = Box<dyn Layer<Registry> + Send + Sync>;
-
-fn start_trace(asked: &Trace, name: &str, identity: ProcessIdentity) -> (Option<Layers>, Guard) {
-    let Some(dir) = &asked.dir else { return Default::default() };
+fn start_trace(asked: &Trace, name: &str, identity: ProcessIdentity) -> Guard {
+    let dir = asked.dir.as_ref()?;
     if cfg!(not(feature = "trace")) {
         print_message(
             "warning: this quorate was built without tracing support, so no trace will be recorded",
         );
-        return Default::default();
+        return None;
     }
     let name = file_name(asked.name.as_deref().unwrap_or(name));
     match open_trace(dir, &name, identity) {
-        Ok((layers, guard)) => (Some(layers), guard),
+        Ok(recording) => Some(recording),
         Err(error) => {
             print_message(&format!("warning: no trace will be recorded: {error}"));
-            Default::default()
+            None
         }
     }
 }
@@ -142,7 +124,7 @@ fn open_trace(
     dir: &Path,
     name: &str,
     identity: ProcessIdentity,
-) -> Result<(Layers, Guard), quorate_traces::TraceError> {
+) -> Result<Recording, quorate_traces::TraceError> {
     let is_reported = AtomicBool::new(false);
     // Spans and events are written to the same disk, so report only the first error from either.
     let on_error: OnError = Arc::new(move |why| {
@@ -153,14 +135,8 @@ fn open_trace(
     let options = Options { on_error: Some(on_error.clone()), ..Options::default() };
     let recorder = Recorder::start(dir, name, identity, options)?;
     let options = SpanOptions { on_error: Some(on_error), ..SpanOptions::default() };
-    let (spans, trace): (SpanLayer<Registry>, _) = ChromeTrace::beside(&recorder, options)?;
-    let events = EventLayer::new(recorder.clone());
-    // Spans go to the timeline, events to the log.
-    let of_spans = filter_fn(|metadata| !metadata.is_event()).and(EnvFilter::new(SPANS));
-    let of_events = filter_fn(|metadata| !metadata.is_span()).and(EnvFilter::new(EVENTS));
-    let layers = spans.with_filter(of_spans).and_then(events.with_filter(of_events)).boxed();
-    trace_context::record(recorder.clone());
-    Ok((layers, Guard { recorder: Some(recorder), spans: Some(trace) }))
+    let spans = ChromeTrace::beside(&recorder, options)?;
+    Ok(Recording::start(recorder, spans))
 }
 
 /// Replaces the characters that are not allowed in file names and vector clocks.
@@ -202,7 +178,7 @@ mod tests {
     #[test]
     fn without_a_trace_unlogged_spans_are_disabled() {
         let filter = parse_filter("info").unwrap();
-        tracing::dispatcher::with_default(&subscriber(None, filter, Format::Text), || {
+        tracing::dispatcher::with_default(&subscriber(filter, Format::Text), || {
             assert!(tracing::info_span!(target: "tarpc::server", "RPC").is_disabled());
             assert!(tracing::debug_span!(target: "quorate_node", "order").is_disabled());
             assert!(!tracing::info_span!(target: "quorate_node", "copy").is_disabled());

@@ -13,7 +13,8 @@ mod change;
 
 pub use change::{ACCESS_CHANGES_MAX, AccessChange, AccessError};
 pub use principal::{
-    Author, Denial, Forbidden, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT, Serial, Via,
+    Author, DEVICE_ROLE, Denial, Forbidden, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT,
+    Serial, Via,
 };
 pub use records::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, GRANTS_MAX, Grant, Password, PasswordHash, Permissions,

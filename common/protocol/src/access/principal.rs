@@ -13,6 +13,9 @@ use crate::time::Timestamp;
 /// The name of the administrator, and of the role that makes any user an administrator.
 pub const ROOT: &str = "root";
 
+/// The role that makes a user a device. A device acts only through a layer's gateway, which limits its work.
+pub const DEVICE_ROLE: &str = "quorate-device";
+
 /// The account that owns the sessions, leases and cursors of observers. No user can have this name.
 const OBSERVER: &str = "quorate-observer";
 
@@ -106,10 +109,14 @@ pub struct Serial(pub [u8; 16]);
 impl Serial {
     const MARKER: u8 = b'Q';
 
+    /// A time in the year 2109. One in 128 random serials of another tool begins with the marker, and nearly all of those
+    /// continue with a later time.
+    const ISSUED_MAX: u64 = 1 << 42;
+
     #[must_use]
     pub fn new(issued: Timestamp, mut random: [u8; 16]) -> Self {
         random[0] = Self::MARKER;
-        random[1..7].copy_from_slice(&issued.0.to_be_bytes()[2..]);
+        random[1..7].copy_from_slice(&issued.0.min(Self::ISSUED_MAX).to_be_bytes()[2..]);
         Self(random)
     }
 
@@ -118,11 +125,8 @@ impl Serial {
     #[must_use]
     pub fn issued(self) -> Timestamp {
         let [marker, a, b, c, d, e, f, ..] = self.0;
-        Timestamp(if marker == Self::MARKER {
-            u64::from_be_bytes([0, 0, a, b, c, d, e, f])
-        } else {
-            0
-        })
+        let issued = u64::from_be_bytes([0, 0, a, b, c, d, e, f]);
+        Timestamp(if marker == Self::MARKER && issued <= Self::ISSUED_MAX { issued } else { 0 })
     }
 }
 
@@ -191,6 +195,14 @@ impl Principal {
             Self::User(identity) => Some(&identity.name),
             Self::Unknown | Self::Unauthenticated | Self::Machine | Self::Observer => None,
         }
+    }
+
+    /// Returns the certificate with which a user has logged in.
+    #[must_use]
+    pub fn certificate(&self) -> Option<Serial> {
+        let Self::User(identity) = self else { return None };
+        let Proof::Certificate(serial) = identity.proof else { return None };
+        Some(serial)
     }
 
     /// Returns the account that owns what this principal creates and is charged for its work. A machine's account is
@@ -313,6 +325,10 @@ pub enum Denial {
         describe_action(.what)
     )]
     Observer { what: String },
+    #[error(
+        "user {user} is a device, and may use only the broker's ports; for other ports, add a user with `quorate user add`"
+    )]
+    Device { user: Name },
 }
 
 /// The action that a user has no permission for. Its text completes the message "user ann may not ...".
@@ -343,6 +359,7 @@ impl Denial {
             Self::NoPermission { user, what } => {
                 format!("user {user} may not {}", describe_action(what))
             }
+            Self::Device { user } => format!("device {user} may use only the broker's ports"),
             Self::Observer { what } => format!("an observer may not {}", describe_action(what)),
         }
     }
@@ -382,6 +399,7 @@ mod tests {
         assert_eq!(serial.issued(), Timestamp(1_800_000_000_000));
         assert_eq!(serial.to_string().parse(), Ok(serial));
         assert_eq!(Serial([0xff; 16]).issued(), Timestamp(0));
+        assert_eq!(Serial([Serial::MARKER; 16]).issued(), Timestamp(0));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::certificate::{Issuer, PortTls, Secured};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::Budget;
 use crate::admission::limits::PortLimits;
@@ -38,8 +39,6 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
 /// The pause after the system failed to accept a connection (out of file descriptors, mostly).
 const PAUSE: Duration = Duration::from_millis(50);
-
-pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
 
 /// The reason why a connection was not accepted. The port stays open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -146,7 +145,10 @@ impl Port {
                 let connection = async {
                     let serving = match securing.await {
                         Ok(Secured { socket, principal, issuer }) => {
-                            let origin = Origin { certificate: certificate_of(&socket), ..origin };
+                            // The audit log must show the serial that a revocation is compared with.
+                            let certificate =
+                                principal.certificate().or_else(|| certificate_of(&socket));
+                            let origin = Origin { certificate, ..origin };
                             serve(
                                 socket,
                                 Arc::new(Visitor {
@@ -173,28 +175,6 @@ impl Port {
     }
 }
 
-/// The authority that has issued a client's certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Issuer {
-    Cluster,
-    DeviceAuthority,
-}
-
-/// A connection after its TLS handshake, if the port uses TLS.
-pub(crate) struct Secured {
-    pub(crate) socket: Socket,
-    pub(crate) principal: Principal,
-    pub(crate) issuer: Option<Issuer>,
-}
-
-impl Secured {
-    /// A connection that has no TLS, or the cluster's.
-    pub(crate) fn by_cluster(socket: Socket, principal: Principal) -> Self {
-        let is_known = !matches!(principal, Principal::Unknown | Principal::Unauthenticated);
-        Self { socket, principal, issuer: is_known.then_some(Issuer::Cluster) }
-    }
-}
-
 /// The other end of a connection to a gateway.
 #[derive(Debug)]
 pub struct Visitor {
@@ -212,17 +192,23 @@ pub struct Visitor {
 /// Serves each connection of another protocol in its own task.
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<PortTls>,
     limits: PortLimits,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
-    let handshake = |stream, dialer, turns: Arc<Turns<Source>>| {
+    let handshake = |stream, dialer: Origin, turns: Arc<Turns<Source>>| {
         let tls = tls.clone();
         async move {
-            let (socket, peer) = secure(stream, dialer, tls.as_deref(), &turns).await?;
-            let dialer = Origin { certificate: certificate_of(&socket), ..dialer };
-            let peer = peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?;
-            Ok(Secured::by_cluster(socket, peer))
+            prepare_accepted(&stream)?;
+            let Some(tls) = tls else {
+                return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
+            };
+            let handshake =
+                turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, Audience::Programs));
+            match in_time(dialer, handshake).await? {
+                Ok(secured) => Ok(secured),
+                Err((stream, why)) => Err(refuse(stream, dialer, why).await),
+            }
         }
     };
     Port::new(listener, limits).serve(handshake, serve).await

@@ -12,17 +12,16 @@
 //! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. This module refuses
 //! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request.
 
+mod revocations;
 pub(crate) mod record_stream;
 #[cfg(feature = "server")]
 pub(crate) mod socket;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
-use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use socket2::SockRef;
@@ -43,6 +42,7 @@ use tokio_util::either::Either;
 
 use crate::sync::{Mutex, MutexGuard};
 use crate::tls::record_stream::RecordStream;
+use crate::tls::revocations::Revocations;
 use quorate_protocol::access::{Name, Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
 
@@ -122,15 +122,7 @@ enum IdentitySource {
 pub struct Tls {
     source: IdentitySource,
     loaded: Mutex<Arc<Loaded>>,
-    revocations: Mutex<Revocations>,
-}
-
-#[derive(Default)]
-struct Revocations {
-    /// The revoked serials. This set only grows.
-    serials: BTreeSet<Serial>,
-    /// The connections whose peer has a certificate that could be revoked.
-    open: Vec<(Serial, Weak<socket2::Socket>)>,
+    revocations: Arc<Mutex<Revocations>>,
 }
 
 /// The kind of clients that connect to a port.
@@ -152,10 +144,6 @@ struct Loaded {
     /// The latest modification time of the files.
     modified: SystemTime,
     /// `None` with raw public keys.
-    #[cfg_attr(
-        not(feature = "devices"),
-        expect(dead_code, reason = "only a device port needs it")
-    )]
     authority: Option<Arc<RootCertStore>>,
     connector: TlsConnector,
     /// `None` if there is no certificate. Then the process can dial, but not accept.
@@ -176,8 +164,18 @@ impl Tls {
         Ok(Arc::new(Self {
             source: IdentitySource::Directory(directory.to_owned()),
             loaded,
-            revocations: Mutex::default(),
+            revocations: Arc::default(),
         }))
+    }
+
+    /// Returns whether the certificate in a file names our authority as its issuer. Does not check the signature.
+    #[must_use]
+    pub fn is_issuer_of(&self, file: &Path) -> bool {
+        let Ok(first) = CertificateDer::from_pem_file(file) else { return false };
+        let Ok(certificate) = webpki::EndEntityCert::try_from(&first) else { return false };
+        let authority = self.current().authority.clone();
+        authority
+            .is_some_and(|it| it.roots.iter().any(|root| *root.subject == *certificate.issuer()))
     }
 
     /// Creates a configuration without a certificate authority. `client` and `server` verify the peers themselves.
@@ -197,7 +195,7 @@ impl Tls {
         Arc::new(Self {
             source: IdentitySource::Custom(identify),
             loaded,
-            revocations: Mutex::default(),
+            revocations: Arc::default(),
         })
     }
 
@@ -214,25 +212,14 @@ impl Tls {
     }
 
     /// The certificates of the cluster's authority. The result is the same allocation until the files change.
-    #[cfg(feature = "devices")]
+    #[cfg(feature = "server")]
     pub(crate) fn authority(&self) -> Option<Arc<RootCertStore>> {
         self.current().authority.clone()
     }
 
     /// Refuses these certificates from now on, and closes both incoming and outgoing connections that use them.
     pub fn revoke(&self, serials: &[Serial]) {
-        let mut revocations = self.revocations();
-        let Revocations { serials: revoked, open } = &mut *revocations;
-        let before = revoked.len();
-        revoked.extend(serials);
-        if revoked.len() == before {
-            return;
-        }
-        let ended = open.iter().filter(|(serial, _)| revoked.contains(serial));
-        for socket in ended.filter_map(|(_, socket)| socket.upgrade()) {
-            // Fails if the connection has ended already.
-            let _ = socket.shutdown(Shutdown::Both);
-        }
+        self.revocations().add(serials);
     }
 
     /// The certificates that are refused.
@@ -264,16 +251,29 @@ impl Tls {
         let Some((owner, serial)) = theirs.and_then(identify) else {
             return Ok(Some(Principal::Unauthenticated));
         };
-        let mut revocations = self.revocations();
-        if revocations.serials.contains(&serial) {
-            return Ok(None);
-        }
         // A user's connection closes when the user's certificate expires. A machine's connections stay open, so that a
         // late renewal does not make the cluster unavailable.
         if owner.name().is_some() {
             stream.expires = theirs.and_then(expiry);
         }
-        if !owner.is_limited() {
+        self.admit_serial(stream, owner, serial)
+    }
+
+    /// Returns `None` if the certificate is revoked. Otherwise, a later revocation ends the connection.
+    pub(crate) fn admit_serial(
+        &self,
+        stream: &mut RecordStream,
+        owner: Principal,
+        serial: Serial,
+    ) -> io::Result<Option<Principal>> {
+        let mut revocations = self.revocations();
+        if revocations.serials.contains(&serial) {
+            return Ok(None);
+        }
+        if owner.is_limited() {
+            // There can be too many such connections for a second file descriptor each.
+            stream.revocable = Some((serial, self.revocations.clone()));
+        } else {
             let handle = Arc::new(SockRef::from(&stream.tcp).try_clone()?);
             revocations.open.retain(|(_, socket)| socket.strong_count() > 0);
             revocations.open.push((serial, Arc::downgrade(&handle)));
@@ -567,7 +567,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
     let text = match error {
         rustls::Error::InvalidCertificate(why) => match why {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the peer's certificate has expired; renew it with `quorate certs renew`"
+                "the peer's certificate has expired; get a new one from its issuer (for Quorate's own, run `quorate certs renew`)"
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 "the peer's certificate was issued by another certificate authority; both ends \
@@ -583,7 +583,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
         },
         rustls::Error::AlertReceived(alert) => match alert {
             AlertDescription::CertificateExpired => {
-                "this process's certificate has expired; renew it with `quorate certs renew`"
+                "this process's certificate has expired; get a new one from its issuer (for Quorate's own, run `quorate certs renew`)"
             }
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
                 "this process's certificate was issued by another certificate authority; both \

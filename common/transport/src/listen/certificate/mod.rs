@@ -1,7 +1,9 @@
-//! A separate certificate for a device port, for example from Let's Encrypt.
+//! The certificate of a gateway's port: the machine's, or a separate one, for example from Let's Encrypt or kubeadm.
 //!
 //! The files can have any names, and can be replaced while the port is open. A change is detected by the contents, so
 //! it does not matter whether a tool overwrites the files or swaps symbolic links.
+
+mod authority;
 
 use std::fs;
 use std::io;
@@ -20,12 +22,60 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
-use super::Secured;
-use super::authority::{Authorities, identify_device, public_key};
-use crate::listen::port::{Issuer, REVOKED};
+pub use self::authority::Issuer;
+use self::authority::{Authorities, identify_client, public_key};
 use crate::sync::Mutex;
 use crate::tls::record_stream::RecordStream;
-use crate::tls::{self, Socket, Tls, is_open_to_others, provider};
+use crate::tls::socket::certificate_of;
+use crate::tls::{self, Audience, Socket, Tls, is_open_to_others, provider};
+
+pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
+
+/// The certificate that a port presents.
+#[derive(Clone, Debug)]
+pub enum PortTls {
+    /// The machine's certificate from the cluster's authority.
+    Cluster(Arc<Tls>),
+    Own(Arc<PortCertificate>),
+}
+
+impl PortTls {
+    /// Starts TLS, and identifies the client by its certificate. On an error, returns the socket and the reason, which
+    /// is `None` if the client has hung up.
+    pub(super) async fn accept(
+        &self,
+        stream: TcpStream,
+        audience: Audience,
+    ) -> Result<Secured, (TcpStream, Option<String>)> {
+        let cluster = match self {
+            Self::Own(own) => return own.accept(stream, audience).await,
+            Self::Cluster(cluster) => cluster,
+        };
+        match cluster.accept(stream, audience).await {
+            Ok((socket, Some(principal))) => Ok(Secured::by_cluster(socket, principal)),
+            Ok((socket, None)) => {
+                let serial = certificate_of(&socket).map(|it| format!(" (serial {it})"));
+                Err((tls::into_tcp(socket), Some(REVOKED.to_owned() + &serial.unwrap_or_default())))
+            }
+            Err((error, stream)) => Err((stream, tls::explain(&error))),
+        }
+    }
+}
+
+/// A connection after its TLS handshake, if the port uses TLS.
+pub(crate) struct Secured {
+    pub(crate) socket: Socket,
+    pub(crate) principal: Principal,
+    pub(crate) issuer: Option<Issuer>,
+}
+
+impl Secured {
+    /// A connection that has no TLS, or the cluster's.
+    pub(crate) fn by_cluster(socket: Socket, principal: Principal) -> Self {
+        let is_known = !matches!(principal, Principal::Unknown | Principal::Unauthenticated);
+        Self { socket, principal, issuer: is_known.then_some(Issuer::Cluster) }
+    }
+}
 
 /// The PEM files of a port.
 #[derive(Clone, Debug)]
@@ -33,7 +83,7 @@ pub struct CertificateFiles {
     /// The port's certificate, followed by any intermediate certificates.
     pub chain: PathBuf,
     pub key: PathBuf,
-    /// The certificates of a device authority, whose client certificates the port accepts.
+    /// The certificates of a client authority, whose client certificates the port accepts.
     pub authority: Option<PathBuf>,
 }
 
@@ -75,13 +125,14 @@ struct Loaded {
     contents: Arc<Contents>,
     cluster_authority: Option<Arc<RootCertStore>>,
     authorities: Arc<Authorities>,
-    acceptor: TlsAcceptor,
+    programs: TlsAcceptor,
+    devices: TlsAcceptor,
     expires: SystemTime,
 }
 
 impl PortCertificate {
     /// Loads the files. The port also accepts the client certificates of `cluster`. `user_of` maps the common name in a
-    /// certificate of the device authority to a user.
+    /// certificate of the client authority to a user.
     ///
     /// # Errors
     /// Fails if a file cannot be read, if the key does not match the certificate, or if other users can read the key.
@@ -128,17 +179,22 @@ impl PortCertificate {
         Ok(loaded.clone())
     }
 
-    /// Starts TLS on an accepted connection, and identifies the device. On an error, returns the socket and the reason,
-    /// which is `None` if the device has hung up.
-    pub(super) async fn accept(
+    /// Starts TLS on an accepted connection, and identifies the client. On an error, returns the socket and the reason,
+    /// which is `None` if the client has hung up.
+    async fn accept(
         &self,
         stream: TcpStream,
+        audience: Audience,
     ) -> Result<Secured, (TcpStream, Option<String>)> {
         let loaded = match self.current() {
             Ok(loaded) => loaded,
             Err(error) => return Err((stream, Some(error.to_string()))),
         };
-        let accepted = loaded.acceptor.accept(RecordStream::new(stream)).into_fallible().await;
+        let acceptor = match audience {
+            Audience::Programs => &loaded.programs,
+            Audience::Devices => &loaded.devices,
+        };
+        let accepted = acceptor.accept(RecordStream::new(stream)).into_fallible().await;
         let mut stream = accepted.map_err(|(error, stream)| (stream.tcp, explain(&error)))?;
         let (socket, peer) = stream.get_mut();
         match self.identify(&loaded.authorities, socket, peer) {
@@ -168,10 +224,16 @@ impl PortCertificate {
                     self.cluster.as_ref().expect("the cluster's authority has verified it");
                 cluster.admit(socket, peer).map_err(|error| error.to_string())?.ok_or(REVOKED)?
             }
-            Issuer::DeviceAuthority => {
-                let (principal, expires) = identify_device(certificate, self.user_of)?;
+            Issuer::ClientAuthority => {
+                let (principal, expires) = identify_client(certificate, self.user_of)?;
                 socket.expires = Some(expires);
-                principal
+                match self.cluster.as_ref().zip(principal.certificate()) {
+                    Some((cluster, serial)) => cluster
+                        .admit_serial(socket, principal, serial)
+                        .map_err(|error| error.to_string())?
+                        .ok_or(REVOKED)?,
+                    None => principal,
+                }
             }
         };
         Ok((principal, Some(issuer)))
@@ -237,11 +299,14 @@ impl Loaded {
             .expect("the provider has cipher suites for both versions")
             .with_client_cert_verifier(authorities.clone())
             .with_cert_resolver(Arc::new(own));
+        let mut with_http = config.clone();
+        with_http.alpn_protocols = ["h2", "http/1.1"].map(Into::into).to_vec();
         Ok(Self {
             contents,
             cluster_authority,
             authorities,
-            acceptor: TlsAcceptor::from(Arc::new(config)),
+            programs: TlsAcceptor::from(Arc::new(with_http)),
+            devices: TlsAcceptor::from(Arc::new(config)),
             expires: certificate.tbs_certificate.validity.not_after.to_system_time(),
         })
     }

@@ -3,11 +3,6 @@
 //! A microcontroller needs seconds for a TLS handshake, and a whole fleet reconnects at once after an outage. Unlike
 //! the other [ports](crate::listen::port), this port therefore allows thousands of handshakes, for a long time each. Here a
 //! *handshake* is everything from accepting the connection until the device has logged in.
-//!
-//! * `certificate`: a certificate for this port alone. `authority`: client certificates from a separate authority.
-
-mod certificate;
-mod authority;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,13 +13,13 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-pub use self::certificate::{CertificateFileError, CertificateFiles, PortCertificate, Reload};
-use super::port::{AcceptError, Port, REVOKED, Secured, Visitor, prepare_accepted, refuse};
+use super::certificate::{PortTls, Secured};
+use super::port::{AcceptError, Port, Visitor, prepare_accepted, refuse};
 use crate::admission::audit::Origin;
 use crate::admission::limits::PortLimits;
 use crate::admission::owner::Source;
 use crate::admission::turns::Turns;
-use crate::tls::{self, Audience, Socket, Tls};
+use crate::tls::{Audience, Socket};
 
 /// The timeout for a device's TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,34 +31,10 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30 * 60);
 /// The number of devices that can wait to be accepted.
 const BACKLOG: i32 = 8_192;
 
-/// The certificate that a device port presents.
-#[derive(Clone, Debug)]
-pub enum DeviceTls {
-    /// The machine's certificate from the cluster's authority.
-    Cluster(Arc<Tls>),
-    Own(Arc<PortCertificate>),
-}
-
-impl DeviceTls {
-    /// Starts TLS, and identifies the device by its certificate. On an error, returns the socket and the reason, which
-    /// is `None` if the device has hung up.
-    async fn accept(&self, stream: TcpStream) -> Result<Secured, (TcpStream, Option<String>)> {
-        let cluster = match self {
-            Self::Own(own) => return own.accept(stream).await,
-            Self::Cluster(cluster) => cluster,
-        };
-        match cluster.accept(stream, Audience::Devices).await {
-            Ok((socket, Some(principal))) => Ok(Secured::by_cluster(socket, principal)),
-            Ok((socket, None)) => Err((tls::into_tcp(socket), Some(REVOKED.to_owned()))),
-            Err((error, stream)) => Err((stream, tls::explain(&error))),
-        }
-    }
-}
-
 /// Serves each device in its own task.
 pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
-    tls: Option<DeviceTls>,
+    tls: Option<PortTls>,
     limits: PortLimits,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
@@ -77,7 +48,7 @@ pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
 async fn secure(
     stream: TcpStream,
     device: Origin,
-    tls: Option<DeviceTls>,
+    tls: Option<PortTls>,
     turns: Arc<Turns<Source>>,
 ) -> Result<Secured, AcceptError> {
     prepare_accepted(&stream)?;
@@ -86,7 +57,8 @@ async fn secure(
     let Some(tls) = tls else {
         return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
     };
-    let handshake = turns.run_in_steps(Source::of(device.ip()), tls.accept(stream));
+    let handshake =
+        turns.run_in_steps(Source::of(device.ip()), tls.accept(stream, Audience::Devices));
     match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(secured)) => Ok(secured),
         Ok(Err((stream, why))) => Err(refuse(stream, device, why).await),

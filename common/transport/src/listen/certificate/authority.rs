@@ -1,11 +1,11 @@
-//! Verifies the certificates of devices, which come from the cluster's authority or from a separate device authority.
+//! Verifies the certificates of clients, which come from the cluster's authority or from a separate client authority.
 //!
-//! A device authority is less trusted than the cluster's. Its certificates identify only ordinary users, by the common
+//! A client authority is less trusted than the cluster's. Its certificates identify only ordinary users, by the common
 //! name (CN). The names that identify machines, observers and root in the cluster's certificates mean nothing in them.
 //!
 //! Many existing devices have X.509 version 1 certificates, because `openssl x509 -req` created those until OpenSSL
 //! 3.2. The TLS library rejects that version, so this module verifies it. Such a certificate has no extensions, and
-//! must be signed directly by one of the device authority's certificates.
+//! must be signed directly by one of the client authority's certificates.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -30,30 +30,36 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Decode as _, Encode as _};
 use x509_cert::{Certificate, Version};
 
-use crate::listen::port::Issuer;
 use crate::tls::identify;
+
+/// The authority that has issued a client's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Issuer {
+    Cluster,
+    ClientAuthority,
+}
 
 /// The authorities whose client certificates a port accepts. Clients may also log in without a certificate.
 #[derive(Debug)]
 pub(super) struct Authorities {
     cluster: Option<Arc<dyn ClientCertVerifier>>,
-    devices: Option<Arc<dyn ClientCertVerifier>>,
-    /// The certificates of the device authority.
+    clients: Option<Arc<dyn ClientCertVerifier>>,
+    /// The certificates of the client authority.
     issuers: Vec<Certificate>,
     subjects: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Authorities {
-    /// `devices` is empty if there is no device authority.
+    /// `clients` is empty if there is no client authority.
     pub(super) fn new(
         cluster: Option<Arc<RootCertStore>>,
-        devices: &[CertificateDer<'static>],
+        clients: &[CertificateDer<'static>],
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         let mut issuers = Vec::new();
-        for certificate in devices {
+        for certificate in clients {
             roots.add(certificate.clone()).map_err(|error| error.to_string())?;
             issuers.push(Certificate::from_der(certificate).map_err(|error| error.to_string())?);
         }
@@ -65,7 +71,7 @@ impl Authorities {
         };
         Ok(Self {
             cluster: cluster.map(verifier).transpose()?,
-            devices: (!roots.is_empty()).then(|| verifier(Arc::new(roots))).transpose()?,
+            clients: (!roots.is_empty()).then(|| verifier(Arc::new(roots))).transpose()?,
             issuers,
             subjects,
             algorithms: provider.signature_verification_algorithms,
@@ -87,13 +93,13 @@ impl Authorities {
                 Err(error) => refusal = error,
             }
         }
-        let Some(devices) = &self.devices else { return Err(refusal) };
+        let Some(clients) = &self.clients else { return Err(refusal) };
         let verified = match version_1(certificate) {
             Some(old) => self.verify_version_1(&old, now).map_err(Error::from),
-            None => devices.verify_client_cert(certificate, intermediates, now).map(drop),
+            None => clients.verify_client_cert(certificate, intermediates, now).map(drop),
         };
         match verified {
-            Ok(()) => Ok(Issuer::DeviceAuthority),
+            Ok(()) => Ok(Issuer::ClientAuthority),
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => Err(refusal),
             Err(error) => Err(error),
         }
@@ -180,11 +186,11 @@ impl ClientCertVerifier for Authorities {
     }
 }
 
-/// Returns the user that a verified certificate of the device authority identifies, and the certificate's expiry time.
+/// Returns the user that a verified certificate of the client authority identifies, and the certificate's expiry time.
 ///
 /// # Errors
-/// Fails with the reason why the certificate identifies no ordinary user.
-pub(super) fn identify_device(
+/// Fails with the reason why the certificate identifies no user.
+pub(super) fn identify_client(
     certificate: &CertificateDer<'_>,
     user_of: fn(&str) -> Name,
 ) -> Result<(Principal, SystemTime), &'static str> {
