@@ -1,15 +1,13 @@
 //! Writes the keys of a backup or an export to a cluster.
 //!
 //! * `source`: reads the keys of a file.
-//! * `leases`: grants the leases of keys that come from etcd.
 
 mod source;
-mod leases;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::router::command::{
@@ -28,7 +26,6 @@ use quorate_transport::boxed;
 use crate::backup::{AsOf, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 
-pub use leases::{LeasePlacement, grant_leases};
 pub use source::{ImportSource, bad as bad_backup};
 
 /// The maximum size of an `import` transaction, in keys and in approximate bytes.
@@ -37,10 +34,6 @@ pub const BATCH_BYTES: usize = 512 << 10;
 
 /// The maximum number of concurrent reads of existing keys.
 const READS_MAX: usize = 64;
-
-/// The maximum time for a raised limit to reach the coordinator. Refused writes are retried during this time.
-pub const SETTINGS_DELAY: Duration = Duration::from_secs(3);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum time that an import waits for the settings, which it needs only to report invalid keys early.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -306,7 +299,7 @@ impl Import<'_> {
         };
         let compares =
             puts.iter().filter(|_| self.existing == Existing::Keep).map(is_missing).collect();
-        match self.write_batch((puts.clone(), compares), Instant::now(), resume).await {
+        match self.write_batch((puts.clone(), compares), resume).await {
             Ok(()) => counts.written += puts.len() as u64,
             Err(error)
                 if self.existing == Existing::Keep
@@ -358,7 +351,7 @@ impl Import<'_> {
     }
 
     /// Fails if the cluster has keys in `range`, unless the caller chose to overwrite or keep them.
-    pub async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
+    async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
         if self.existing == Existing::Refuse && !self.is_empty(range).await? {
             if self.shard.is_none() {
                 // Find out whether the cluster is sharded, for the advice.
@@ -379,21 +372,10 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Advances the revision of every shard far past `old`, a revision of another cluster. A client that resumes from a
-    /// revision of that cluster gets a "compacted" error and reads again.
-    pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
-        for (_, shard) in shards::each(self.client, self.timeout).await? {
-            jump_past(&shard, old, self.timeout, self.progress).await?;
-        }
-        Ok(())
-    }
-
-    /// Writes keys in one conditional transaction. Retries a refused write until the instant `limits_hold`. `resume` is
-    /// the hint that tells the user how to continue after an error.
-    pub async fn write_batch(
+    /// Writes keys in one conditional transaction. `resume` is the hint that tells the user how to continue after an error.
+    async fn write_batch(
         &self,
         (puts, mut compares): (Vec<Put>, Vec<Compare>),
-        limits_hold: Instant,
         resume: &str,
     ) -> Result<(), AdminError> {
         let puts: Vec<_> = puts.into_iter().map(Operation::Put).collect();
@@ -401,14 +383,7 @@ impl Import<'_> {
         compares.extend(self.fence.iter().cloned());
         let txn = Txn { compares, ..Txn::of(puts) };
         let options = ChangeOptions::default().timeout(self.timeout);
-        let outcome = loop {
-            match self.client.txn_with(txn.clone(), options.clone()).await {
-                Err(Error::Refused(_)) if Instant::now() < limits_hold => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                outcome => break outcome,
-            }
-        };
+        let outcome = self.client.txn_with(txn, options).await;
         let committed = outcome.map_err(|error| AdminError::from(error).hint(resume))?;
         match committed.result.succeeded {
             true => Ok(()),

@@ -65,7 +65,7 @@ impl ImportSource {
             }
             write(puts, done).await?;
             done += count;
-            progress.keys_written(done, all);
+            progress.count(done, all, "keys");
         }
         Ok(())
     }

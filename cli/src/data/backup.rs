@@ -257,10 +257,7 @@ pub(crate) async fn import(client: &Router, args: &args::Import) -> Result<(), F
 }
 
 /// The import that these arguments describe.
-pub(super) fn destination<'a>(
-    client: &'a Router,
-    args: &args::Import,
-) -> Result<Import<'a>, Failure> {
+fn destination<'a>(client: &'a Router, args: &args::Import) -> Result<Import<'a>, Failure> {
     let range = match &args.prefix {
         Some(prefix) => {
             print_wildcard("--prefix", prefix);

@@ -5,7 +5,7 @@
 //! * `import`, `directory`: make a prefix equal to a directory or a file. `diff` shows the changes, also for `undo`.
 //! * [`running`]: the user's command, which must not outlive its lock.
 //! * `offline`: reads an archive or one machine's files, for `--from`.
-//! * `from_etcd`: imports from a running etcd.
+//! * `etcd`: copies from or to a running etcd.
 //! * [`hints`]: suggests another command if a command finds nothing.
 //! * `origin`: reports which node answered a read, and which nodes agreed.
 //! * [`shards`]: adapts the commands to a sharded cluster.
@@ -29,12 +29,13 @@ mod cursor;
 mod origin;
 pub(crate) mod backup;
 pub(crate) mod offline;
-mod from_etcd;
+mod etcd;
 pub(crate) mod hints;
 pub(crate) mod shards;
 mod at;
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use quorate_admin::Operator;
 use quorate_cli_common::data::statements::Statements;
@@ -59,7 +60,9 @@ pub(crate) struct Input {
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
     txn: Statements,
-    etcd: Option<from_etcd::EtcdOrigin>,
+    etcd: Option<etcd::EtcdAccess>,
+    /// The time that it then took to connect.
+    connecting: Duration,
     /// Whether the command runs interactively, so that it may prompt the user.
     pub(crate) may_ask: bool,
 }
@@ -92,7 +95,12 @@ impl Input {
                 ));
             }
             Data::Import(args) => {
-                input.etcd = from_etcd::EtcdOrigin::take(&args.etcd, stdin_is_free)?;
+                input.etcd =
+                    etcd::EtcdAccess::take(args.from_etcd.as_deref(), &args.etcd, stdin_is_free)?;
+            }
+            Data::Export(args) => {
+                input.etcd =
+                    etcd::EtcdAccess::take(args.to_etcd.as_deref(), &args.etcd, stdin_is_free)?;
             }
             _ => {}
         }
@@ -102,14 +110,16 @@ impl Input {
 
 /// Runs a single command: prints its data, and returns the exit code.
 pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Code, Failure> {
-    let input = Input { may_ask: is_at_terminal(), ..Input::take(&command, true)? };
+    let mut input = Input { may_ask: is_at_terminal(), ..Input::take(&command, true)? };
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
     if let Some(done) = offline::run_if_named(&command).await {
         return done.map(|()| Code::Done);
     }
     let target = ClusterTarget::with_login_via(connect, command.via())?;
+    let began = Instant::now();
     let client = via(&target.connect(request.timeout).await?, &command)?;
+    input.connecting = began.elapsed();
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;
     if let Some(reply) = &mut reply {
@@ -135,11 +145,18 @@ pub(crate) async fn answer(
         return done.map(|()| None);
     }
     let is_verbose = command.common().request.verbose;
-    match run(&via(client, &command)?, command, input).await {
+    let connecting = input.connecting;
+    let slowest = client.connection().slowest_address().filter(|(_, late)| *late <= connecting);
+    let (outcome, times) =
+        quorate_client::router::timed(run(&via(client, &command)?, command, input)).await;
+    match outcome {
         Ok(reply) => {
             let origin = reply.as_ref().map_or("", |reply| reply.origin.as_str());
             if is_verbose && !origin.is_empty() {
                 print_message(origin);
+                if let Some(times) = times {
+                    print_message(&times.after(connecting).describe(slowest));
+                }
             }
             Ok(reply)
         }
@@ -208,18 +225,23 @@ async fn run(
             return register::register(client, &args, input.value).await.map(|()| None);
         }
         Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
-        Data::Export(args)
-            if directory::is_named(&args.file) && args.keep.is_none() && !args.partial =>
-        {
-            return directory::export(client, &args).await.map(|()| None);
+        Data::Export(args) => {
+            let to = &args.backup;
+            match input.etcd {
+                Some(etcd) => etcd::export(client, &args, etcd).await?,
+                None if directory::is_named(&to.file) && to.keep.is_none() && !to.partial => {
+                    directory::export(client, to).await?;
+                }
+                None => backup::backup(client, args.backup, true).await?,
+            }
+            return Ok(None);
         }
         Data::Import(args) if import::is_by_diff(&args) => {
             import::import(client, &args, input.may_ask).await?
         }
-        Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
         Data::Import(args) => {
-            match &input.etcd {
-                Some(origin) => from_etcd::import(client, &args, origin).await?,
+            match input.etcd {
+                Some(etcd) => etcd::import(client, &args, etcd).await?,
                 None => backup::import(client, &args).await?,
             }
             return Ok(None);

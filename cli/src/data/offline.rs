@@ -23,7 +23,7 @@ use crate::sources;
 pub(super) async fn run_if_named(command: &Data) -> Option<Result<(), Failure>> {
     Some(match command {
         Data::Backup(args) => backup(args.from.as_deref()?, args, false).await,
-        Data::Export(args) => backup(args.from.as_deref()?, args, true).await,
+        Data::Export(args) => backup(args.backup.from.as_deref()?, &args.backup, true).await,
         Data::History(args) => history(args.from.as_deref()?, args).await,
         _ => return None,
     })

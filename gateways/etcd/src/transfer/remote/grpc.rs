@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::endpoint::Endpoint;
-use super::error::SourceError;
+use super::error::EtcdError;
 
 /// The length of the prefix before each message, which holds a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
@@ -28,24 +28,24 @@ const MESSAGE_CHARS_MAX: usize = 500;
 
 pub(super) struct Channel {
     sender: SendRequest<Full<Bytes>>,
-    url: String,
+    pub(super) url: String,
     /// The maximum time to wait for data from the server.
     timeout: Duration,
 }
 
 impl Channel {
-    pub(super) async fn open(endpoint: &Endpoint, timeout: Duration) -> Result<Self, SourceError> {
+    pub(super) async fn open(endpoint: &Endpoint, timeout: Duration) -> Result<Self, EtcdError> {
         let (host, port) = endpoint.address();
         let socket = within(timeout, TcpStream::connect((host, port))).await?;
         let socket = socket.and_then(|socket| socket.set_nodelay(true).map(|()| socket));
-        let socket = socket.map_err(|why| SourceError::Unreachable(why.to_string()))?;
+        let socket = socket.map_err(|why| EtcdError::Unreachable(why.to_string()))?;
         let sender = match &endpoint.tls {
             None => within(timeout, handshake(socket)).await??,
             Some(tls) => {
                 let name = ServerName::try_from(host.to_owned());
-                let name = name.map_err(|why| SourceError::Tls(why.to_string()))?;
+                let name = name.map_err(|why| EtcdError::Tls(why.to_string()))?;
                 let socket = within(timeout, tls.connect(name, socket)).await?;
-                let socket = socket.map_err(|why| SourceError::Tls(why.to_string()))?;
+                let socket = socket.map_err(|why| EtcdError::Tls(why.to_string()))?;
                 within(timeout, handshake(socket)).await??
             }
         };
@@ -58,7 +58,7 @@ impl Channel {
         method: &str,
         token: &str,
         message: &impl Message,
-    ) -> Result<Response, SourceError> {
+    ) -> Result<Response, EtcdError> {
         let mut request = Request::post(format!("{}{method}", self.url))
             .header(CONTENT_TYPE, "application/grpc")
             .header(TE, "trailers");
@@ -69,7 +69,7 @@ impl Channel {
         let response = within(self.timeout, self.sender.clone().send_request(request)).await?;
         let (head, mut body) = response.map_err(|why| not_etcd(&why))?.into_parts();
         if head.status != StatusCode::OK {
-            return Err(SourceError::NotEtcd(format!("HTTP status {}", head.status)));
+            return Err(EtcdError::NotEtcd(format!("HTTP status {}", head.status)));
         }
         // An error response without a body carries its status in the headers instead of the trailers.
         let mut trailers = head.headers;
@@ -80,15 +80,13 @@ impl Channel {
                 Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
             }
             if bytes.len() > RESPONSE_BYTES_MAX {
-                return Err(SourceError::TooLarge);
+                return Err(EtcdError::TooLarge);
             }
         }
         check_status(&trailers)?;
         let length = u32::try_from(bytes.len().wrapping_sub(PREFIX_BYTES));
         if !length.is_ok_and(|length| bytes[1..PREFIX_BYTES] == length.to_be_bytes()) {
-            return Err(SourceError::NotEtcd(
-                "the response is not one complete message".to_owned(),
-            ));
+            return Err(EtcdError::NotEtcd("the response is not one complete message".to_owned()));
         }
         Response::decode(bytes.freeze().slice(PREFIX_BYTES..)).map_err(|why| not_etcd(&why))
     }
@@ -96,7 +94,7 @@ impl Channel {
 
 async fn handshake(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<SendRequest<Full<Bytes>>, SourceError> {
+) -> Result<SendRequest<Full<Bytes>>, EtcdError> {
     let opened = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(socket)).await;
     let (sender, connection) = opened.map_err(|why| not_etcd(&why))?;
     // The connection task ends when the sender is dropped. Its errors are reported through the calls.
@@ -109,30 +107,31 @@ fn framed(message: &impl Message) -> Bytes {
     [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()].concat().into()
 }
 
-fn check_status(trailers: &HeaderMap) -> Result<(), SourceError> {
+fn check_status(trailers: &HeaderMap) -> Result<(), EtcdError> {
     // `to_str` refuses control characters, so the text is safe to print.
     let text = |name| trailers.get(name).and_then(|value| value.to_str().ok());
     let message = format!("{:.MESSAGE_CHARS_MAX$}", text("grpc-message").unwrap_or_default());
     Err(match text("grpc-status") {
         Some("0") => return Ok(()),
-        None => SourceError::NotEtcd("the response is not gRPC".to_owned()),
+        None => EtcdError::NotEtcd("the response is not gRPC".to_owned()),
         // Resource exhausted.
-        Some("8") if message.contains("larger than max") => SourceError::TooLarge,
+        Some("8") if message.contains("larger than max") => EtcdError::TooLarge,
+        Some("3") if message.contains("request is too large") => EtcdError::TooLarge,
         // Unimplemented.
-        Some("12") => SourceError::NotEtcd(message),
+        Some("12") => EtcdError::NotEtcd(message),
         // Deadline exceeded, unavailable.
-        Some("4" | "14") => SourceError::Unavailable(message),
-        Some(_) => SourceError::Refused(message),
+        Some("4" | "14") => EtcdError::Unavailable(message),
+        Some(_) => EtcdError::Refused(message),
     })
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T, SourceError> {
-    let late = |_| SourceError::Unreachable(format!("no response within {timeout:?}"));
+async fn within<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T, EtcdError> {
+    let late = |_| EtcdError::Unreachable(format!("no response within {timeout:?}"));
     tokio::time::timeout(timeout, work).await.map_err(late)
 }
 
 /// Converts an error, keeping only the innermost cause, because hyper's outer errors are uninformative.
-fn not_etcd(error: &(dyn Error + 'static)) -> SourceError {
+fn not_etcd(error: &(dyn Error + 'static)) -> EtcdError {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
-    SourceError::NotEtcd(causes.last().unwrap_or(error).to_string())
+    EtcdError::NotEtcd(causes.last().unwrap_or(error).to_string())
 }

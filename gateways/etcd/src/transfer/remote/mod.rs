@@ -1,7 +1,7 @@
-//! An etcd client that reads the keys of a running etcd, for `quorate import --from-etcd`.
+//! A client of a running etcd.
 //!
 //! The modules are:
-//! * `endpoint`: the address of the source etcd, and the certificates for it.
+//! * `endpoint`: the address of etcd, and the certificates for it.
 //! * `grpc`: one connection, and the calls on it.
 //! * `error`: the error type.
 
@@ -12,14 +12,16 @@ mod grpc;
 use std::time::Duration;
 
 use prost::Message;
+use quorate_admin::AdminError;
 use quorate_client::router::command::Range;
-use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_client::{Key, LeaseId, Revision};
 use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;
 
 pub use self::endpoint::{Certificates, Endpoint};
-pub use self::error::SourceError;
+use self::error::EtcdError;
 use self::grpc::Channel;
+use crate::convert::{lease_number, unsigned};
 use crate::pb;
 
 /// The target size of a page. etcd can limit only the number of keys, so that number is estimated from the previous
@@ -39,66 +41,78 @@ const PAGES_WANTED: usize = 100;
 /// The factor by which the number of keys per page is reduced after a page was too large.
 const PAGE_SHRINKS_BY: usize = 8;
 
-/// A key read from etcd, with its value and lease.
-#[derive(Debug)]
-pub struct SourceKey {
-    pub key: Key,
-    pub value: Value,
-    pub lease: LeaseId,
-}
-
 /// A connection to an etcd.
-pub struct EtcdSource {
+pub struct Etcd {
     channel: Channel,
     login: Option<pb::AuthenticateRequest>,
     /// The token from the last login, or an empty string.
     token: Mutex<String>,
 }
 
-impl EtcdSource {
+impl Etcd {
     /// Connects, and logs in if a name and password are given. `timeout` limits each wait for etcd.
     #[boxed]
     pub async fn connect(
         endpoint: &Endpoint,
         login: Option<(String, String)>,
         timeout: Duration,
-    ) -> Result<Self, SourceError> {
+    ) -> Result<Self, AdminError> {
         let login = login.map(|(name, password)| pb::AuthenticateRequest { name, password });
-        let channel = Channel::open(endpoint, timeout).await?;
-        let source = Self { channel, login, token: Mutex::default() };
-        source.log_in().await?;
-        Ok(source)
+        let explain = |error: EtcdError| error.explain(&endpoint.to_string());
+        let channel = Channel::open(endpoint, timeout).await.map_err(explain)?;
+        let etcd = Self { channel, login, token: Mutex::default() };
+        etcd.log_in().await.map_err(explain)?;
+        Ok(etcd)
     }
 
     /// Lists the keys with a prefix, all as of the revision of the first page.
     #[must_use]
-    pub fn list(&self, prefix: &Key) -> Pages<'_> {
+    pub(super) fn list(&self, prefix: &Key) -> Pages<'_> {
         // In etcd, a single zero byte means both the first key and the end of the key space.
         let edge = || Key::from(&[0][..]);
         let Range::Span(from, end) = Range::prefix(prefix) else {
             unreachable!("a prefix is a span")
         };
         Pages {
-            source: self,
+            etcd: self,
             from: Some(if from.is_empty() { edge() } else { from }),
             end: end.unwrap_or_else(edge),
             limit: PAGE_KEYS_FIRST,
             revision: 0,
             count: 0,
+            cluster_id: 0,
         }
     }
 
     /// Returns the TTL that a lease was granted with, or `None` if it has expired or was revoked.
-    #[boxed]
-    pub async fn lease_ttl(&self, lease: LeaseId) -> Result<Option<Duration>, SourceError> {
-        let request = pb::LeaseTimeToLiveRequest { id: lease.0.cast_signed(), keys: false };
+    pub(super) async fn lease_ttl(&self, lease: LeaseId) -> Result<Option<Duration>, AdminError> {
+        let request = pb::LeaseTimeToLiveRequest { id: lease_number(lease), keys: false };
         let found: pb::LeaseTimeToLiveResponse =
-            self.call("/etcdserverpb.Lease/LeaseTimeToLive", &request).await?;
-        let granted = u64::try_from(found.granted_ttl).ok().filter(|_| found.ttl >= 0);
-        Ok(granted.map(Duration::from_secs))
+            self.ask("/etcdserverpb.Lease/LeaseTimeToLive", &request).await?;
+        Ok((found.ttl >= 0).then(|| Duration::from_secs(unsigned(found.granted_ttl))))
     }
 
-    async fn log_in(&self) -> Result<(), SourceError> {
+    /// Revokes a lease, unless it has just expired.
+    pub(super) async fn revoke(&self, lease: LeaseId) -> Result<(), AdminError> {
+        let request = pb::LeaseRevokeRequest { id: lease_number(lease) };
+        match self
+            .call::<pb::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", &request)
+            .await
+        {
+            Err(error) if !error.says("lease not found") => Err(error.explain(&self.channel.url)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn ask<Response: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<Response, AdminError> {
+        self.call(method, request).await.map_err(|error| error.explain(&self.channel.url))
+    }
+
+    async fn log_in(&self) -> Result<(), EtcdError> {
         let Some(login) = &self.login else { return Ok(()) };
         let answer = self.channel.call("/etcdserverpb.Auth/Authenticate", "", login).await;
         let token = match answer {
@@ -116,7 +130,7 @@ impl EtcdSource {
         &self,
         method: &str,
         request: &impl Message,
-    ) -> Result<Response, SourceError> {
+    ) -> Result<Response, EtcdError> {
         let token = || self.token.lock().clone();
         match self.channel.call(method, &token(), request).await {
             Err(error) if error.says("invalid auth token") => {
@@ -129,8 +143,8 @@ impl EtcdSource {
 }
 
 /// The keys of a range, page by page.
-pub struct Pages<'a> {
-    source: &'a EtcdSource,
+pub(super) struct Pages<'a> {
+    etcd: &'a Etcd,
     /// The first key of the next page, or `None` after the last page.
     from: Option<Key>,
     end: Key,
@@ -139,60 +153,59 @@ pub struct Pages<'a> {
     /// The revision to read at. Before the first page it is zero, which etcd interprets as the newest revision.
     revision: i64,
     count: usize,
+    pub(super) cluster_id: u64,
 }
 
 impl Pages<'_> {
     /// Returns the next keys in order, or `None` at the end.
-    #[boxed]
-    pub async fn next(&mut self) -> Result<Option<Vec<SourceKey>>, SourceError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<pb::KeyValue>>, AdminError> {
+        self.try_next().await.map_err(|error| error.explain(&self.etcd.channel.url))
+    }
+
+    async fn try_next(&mut self) -> Result<Option<Vec<pb::KeyValue>>, EtcdError> {
         let Some(from) = self.from.clone() else { return Ok(None) };
         let page = loop {
             match self.ask(&from).await {
-                Err(SourceError::TooLarge) if self.limit > 1 => {
+                Err(EtcdError::TooLarge) if self.limit > 1 => {
                     self.limit = self.limit.div_ceil(PAGE_SHRINKS_BY);
                 }
                 Err(error) if error.says("required revision has been compacted") => {
-                    return Err(SourceError::Compacted { revision: self.revision() });
+                    return Err(EtcdError::Compacted { revision: self.revision() });
                 }
                 page => break page?,
             }
         };
         if self.revision == 0 {
             self.revision = page.header.map_or(0, |header| header.revision);
+            self.cluster_id = page.header.map_or(0, |header| header.cluster_id);
             self.count = usize::try_from(page.count).unwrap_or(0);
         }
         self.limit = next_limit(page.kvs.len(), page.encoded_len(), self.count);
-        let keys = page.kvs.into_iter().map(|found| SourceKey {
-            key: found.key.into(),
-            value: found.value.into(),
-            lease: LeaseId(found.lease.cast_unsigned()),
-        });
-        let keys: Vec<_> = keys.collect();
-        self.from = match keys.last() {
+        self.from = match page.kvs.last().map(|it| Key::from(&it.key[..])) {
             _ if !page.more => None,
-            Some(last) if last.key >= from => Some(last.key.successor()),
+            Some(last) if last >= from => Some(last.successor()),
             _ => {
-                return Err(SourceError::NotEtcd(
+                return Err(EtcdError::NotEtcd(
                     "paging through the keys makes no progress".to_owned(),
                 ));
             }
         };
-        Ok(Some(keys))
+        Ok(Some(page.kvs))
     }
 
     /// Returns the revision at which all pages are read. Valid after the first page.
     #[must_use]
-    pub fn revision(&self) -> Revision {
+    pub(super) fn revision(&self) -> Revision {
         Revision(u64::try_from(self.revision).unwrap_or(0))
     }
 
     /// Returns the total number of keys. Valid after the first page.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(super) fn count(&self) -> u64 {
         self.count as u64
     }
 
-    async fn ask(&self, from: &Key) -> Result<pb::RangeResponse, SourceError> {
+    async fn ask(&self, from: &Key) -> Result<pb::RangeResponse, EtcdError> {
         let request = pb::RangeRequest {
             key: field(from),
             range_end: field(&self.end),
@@ -200,7 +213,7 @@ impl Pages<'_> {
             revision: self.revision,
             ..Default::default()
         };
-        self.source.call("/etcdserverpb.KV/Range", &request).await
+        self.etcd.call("/etcdserverpb.KV/Range", &request).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! The address of the source etcd, and the certificates for connecting to it.
+//! The address of etcd, and the certificates for connecting to it.
 
 use std::fmt;
 use std::path::Path;
@@ -41,7 +41,7 @@ impl Endpoint {
         if url.contains('@') {
             return Err("the URL must not contain a user or a password; use --etcd-user".to_owned());
         }
-        let malformed = || "--from-etcd takes one URL, such as http://10.0.0.1:2379".to_owned();
+        let malformed = || "specify one URL of etcd, such as http://10.0.0.1:2379".to_owned();
         let uri: Uri = url.parse().map_err(|_| malformed())?;
         let address = uri.authority().ok_or_else(malformed)?;
         let has_bad_port = address.port().is_none() && address.as_str() != address.host();
