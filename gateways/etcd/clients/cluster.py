@@ -35,9 +35,10 @@ class Machine:
 
 
 class Cluster(contextlib.ExitStack):
-    def __init__(self, quorate):
+    def __init__(self, quorate, *options):
         super().__init__()
         self.quorate = quorate
+        self.options = options
         ip("link set lo up")
         # Without its own MAC address, a bridge uses that of a port, and changes it when ports are added.
         ip("link add bridge address 02:00:00:00:00:01 type bridge")
@@ -56,6 +57,7 @@ class Cluster(contextlib.ExitStack):
             "--listen", machine.server,
             "--data", f"data-{machine.address}",
             "--etcd", machine.endpoint.removeprefix("http://"),
+            *self.options,
         ))
 
     def coordinator(self):

@@ -1,4 +1,4 @@
-"""Helpers for the tests of Patroni, Vault, CoreDNS and Kubernetes."""
+"""Helpers for the tests of the programs that keep their state in etcd."""
 
 import contextlib
 import http.client
@@ -85,3 +85,21 @@ def coordinator_pid(quorate, servers):
     """Waits until the cluster is healthy, and so tolerates the failure of the coordinator."""
     status = until("Quorate is healthy", lambda: run(quorate, "status", "--server", servers, "-o", "json"))
     return next(node["pid"] for node in json.loads(status)["nodes"] if node["role"] == "coordinator")
+
+
+@contextlib.contextmanager
+def etcd(name, port):
+    """A new etcd of one member. Yields its address."""
+    url = f"http://127.0.0.1:{port}"
+    with running(
+        f"{name}.log", "etcd", f"--data-dir={name}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}",
+        f"--listen-peer-urls=http://127.0.0.1:{port + 1}",
+    ):
+        until("etcd is healthy", lambda: call("GET", f"{url}/health"))
+        yield f"127.0.0.1:{port}"
+
+
+def rehearse(*command):
+    """Copies keys while their clients run. The exit code 7 says that the copy is outdated."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode in (0, 7), done.stderr

@@ -40,7 +40,7 @@ class ApiServer:
         }))
 
     @contextlib.contextmanager
-    def running(self):
+    def running(self, *options):
         with running(
             f"kube-apiserver-{self.port}.log",
             "kube-apiserver",
@@ -56,6 +56,7 @@ class ApiServer:
             "--service-account-issuer=tried",
             "--service-account-key-file=accounts.key",
             "--service-account-signing-key-file=accounts.key",
+            *options,
         ) as process:
             yield
             assert process.poll() is None, "the API server has ended"
@@ -306,9 +307,13 @@ def large_secrets(cluster):
         say("it lists them all")
 
 
-def main(parts):
+def write_credentials():
     pathlib.Path("tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
     run("openssl", "genrsa", "-out", "accounts.key", "2048")
+
+
+def main(parts):
+    write_credentials()
     with Cluster(sys.argv[1]) as cluster:
         for part in parts:
             # Each part starts on a healthy cluster.

@@ -1,9 +1,12 @@
 """Two PostgreSQL servers under Patroni, which keeps its state in Quorate.
 
-The leading PostgreSQL is killed, and the other one is promoted. Then the coordinator of Quorate is killed, and
+They start on etcd, move to Quorate, and finally move back, each time without a failover.
+
+On Quorate, the leading PostgreSQL is killed, and the other one is promoted. Then the coordinator of Quorate is killed, and
 PostgreSQL does not notice.
 """
 
+import contextlib
 import json
 import os
 import pathlib
@@ -15,7 +18,7 @@ import urllib.request
 
 import psycopg2
 
-from common import coordinator_pid, say, wait
+from common import coordinator_pid, etcd, rehearse, run, say, wait
 
 quorate, endpoints, server, directory = sys.argv[1:]
 binaries = str(max(pathlib.Path("/usr/lib/postgresql").glob("*/bin")))
@@ -35,7 +38,7 @@ class Machine:
             "scope": "demo",
             "name": name,
             "restapi": {"listen": f"127.0.0.1:{port + 1}", "connect_address": f"127.0.0.1:{port + 1}"},
-            "etcd3": {"hosts": endpoints},
+            "etcd3": {"hosts": old},
             "bootstrap": {
                 "dcs": {"ttl": TTL, "loop_wait": 2, "retry_timeout": 5, "postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"encoding": "UTF8"}, "data-checksums"],
@@ -93,6 +96,38 @@ class Machine:
                 return cursor.fetchall() if cursor.description else None
 
 
+def patronictl(*words):
+    return run(pathlib.Path(sys.executable).with_name("patronictl"), "-c", machines[0].config, *words)
+
+
+def move(leader, hosts, *command):
+    """Follows docs/guides/from-etcd.md."""
+    identity = "SELECT pg_postmaster_start_time(), pg_is_in_recovery(), timeline_id FROM pg_control_checkpoint()"
+    before = leader.run(identity)
+    rehearse(quorate, *command)
+    patronictl("pause", "--wait")
+    for machine in machines:
+        machine.stop()
+    run(quorate, *command, "--overwrite")
+    leader.run("CREATE TABLE during (); DROP TABLE during")
+    for machine in machines:
+        machine.config.write_text(json.dumps({**json.loads(machine.config.read_text()), "etcd3": {"hosts": hosts}}))
+        machine.start()
+    wait("Patroni is back", lambda: sorted(it.role() for it in machines) == ["primary", "replica"])
+    wait("it has a leader", lambda: "Leader" in patronictl("list"))
+    patronictl("resume", "--wait")
+    # The copied leases expire meanwhile.
+    end = time.monotonic() + 1.5 * TTL
+    while time.monotonic() < end:
+        assert leader.run(identity) == before
+        time.sleep(0.1)
+    roles = {it["Member"]: it["Role"] for it in json.loads(patronictl("list", "-f", "json"))}
+    assert roles == {it.name: "Leader" if it is leader else "Replica" for it in machines}, roles
+    say(f"after the {command[0]}, the same PostgreSQL process leads, on the same timeline")
+
+
+stack = contextlib.ExitStack()
+old = stack.enter_context(etcd("old", 15379))
 machines = [Machine("pg1", 15432)]
 try:
     first = machines[0]
@@ -102,6 +137,7 @@ try:
     wait("the second one follows", lambda: second.role() == "replica")
     first.run("CREATE TABLE writes (n int)")
     first.run("INSERT INTO writes VALUES (1)")
+    move(first, endpoints, "import", "--from-etcd", old)
 
     first.kill()
     wait("the leader was killed, and the other one is promoted", lambda: second.role() == "primary")
@@ -120,6 +156,9 @@ try:
     wait("the other one still follows", lambda: first.role() == "replica")
     assert second.run("SELECT count(*) FROM writes") == [(written,)]
     say(f"the coordinator was killed, and PostgreSQL took {written - 1} writes without an error")
+    new = stack.enter_context(etcd("new", 15389))
+    move(second, new, "export", "--to-etcd", new)
 finally:
     for machine in machines:
         machine.stop()
+    stack.close()

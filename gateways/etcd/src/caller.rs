@@ -34,6 +34,8 @@ pub(crate) struct Machine {
     /// The port on which this machine serves the etcd API.
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
+    /// The version of etcd to report.
+    pub(crate) version: String,
     pub(crate) logins: Logins,
     /// The users' turns for converting long responses to JSON.
     pub(crate) conversions: Turns<Option<Name>>,

@@ -21,7 +21,7 @@ use crate::convert::{signed, unsigned};
 use crate::kv::read_options;
 use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
-use crate::{TIMEOUT, VERSION, errors, pb};
+use crate::{TIMEOUT, errors, pb};
 
 /// The time that a member listing waits for an unresponsive member.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -236,7 +236,7 @@ pub(crate) async fn status(
     let observer = node.node.filter(|it| it.is_observer());
     Ok(pb::StatusResponse {
         header: Some(header),
-        version: VERSION.to_owned(),
+        version: gateway.machine.version.clone(),
         db_size: signed(node.state_bytes + node.log_bytes),
         leader: view.map_or(0, |view| u64::from(observer.unwrap_or(view.coordinator).0)),
         raft_index: node.position.index.0,
@@ -253,6 +253,7 @@ pub(crate) async fn defragment(
     caller: Arc<EtcdCaller>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
+    caller.require_administrator().await?;
     Ok(pb::DefragmentResponse { header: caller.plain_header() })
 }
 
@@ -295,7 +296,7 @@ pub(crate) async fn snapshot(
         header,
         blob,
         remaining_bytes: u64::from(!is_last),
-        version: VERSION.to_owned(),
+        version: caller.machine.version.clone(),
     };
     let options = ReadOptions::default().timeout(TIMEOUT);
     let mut backup =

@@ -60,7 +60,7 @@ impl Protocol for Port {
         let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
         let path = request.uri().path();
         let is_renewal = path.ends_with("/LeaseKeepAlive") || path.ends_with("/lease/keepalive");
-        let is_urgent = is_renewal || health::is_probe(path);
+        let is_urgent = is_renewal || health::is_probe(path) || path.ends_with(".Health/Check");
         Head {
             credentials: token.map_or(Credentials::Certificate, Credentials::token),
             urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },

@@ -1,4 +1,6 @@
-//! The endpoints for probes and load balancers: `/health`, `/readyz` and `/livez`.
+//! The endpoints for probes and load balancers: `/health`, `/readyz`, `/livez`, and gRPC's health service.
+
+use std::sync::Arc;
 
 use hyper::{StatusCode, Uri};
 use quorate_gateway::health::{fails_liveness, fails_readiness, own_findings, verdict};
@@ -6,7 +8,11 @@ use quorate_protocol::finding::{Finding, Kind, kinds};
 use serde_json::json;
 
 use crate::caller::EtcdCaller;
+use crate::pb::health::health_check_response::ServingStatus;
+use crate::pb::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::response::{HttpResponse, json_response, text_response};
+use crate::status::{Code, Status};
+use crate::streams::{Replies, Requests};
 
 /// The findings that fail even a serializable check, which needs no contact with the coordinator.
 const STOP_STALE_READS: [Kind; 4] =
@@ -46,4 +52,40 @@ pub(crate) async fn probe(gateway: &EtcdCaller, uri: &Uri) -> HttpResponse {
         return json_response(code, &json!({ "health": health, "reason": reason }));
     }
     text_response(code, checked.err().unwrap_or_else(|| "ok".to_owned()) + "\n")
+}
+
+/// Answers like `/readyz`. As in etcd, the only service is the one with the empty name.
+pub(crate) async fn check(
+    gateway: Arc<EtcdCaller>,
+    request: HealthCheckRequest,
+) -> Result<HealthCheckResponse, Status> {
+    if !request.service.is_empty() {
+        return Err(Status::new(Code::NotFound, "unknown service"));
+    }
+    let findings = own_findings(&gateway.client, &gateway.machine.node).await;
+    Ok(serving(verdict(&findings, fails_readiness).is_ok()))
+}
+
+/// Reports whether this machine has a leader, and each change of that. A client balances its calls by it.
+pub(crate) async fn watch(
+    gateway: Arc<EtcdCaller>,
+    mut requests: Requests<HealthCheckRequest>,
+    replies: Replies<HealthCheckResponse>,
+) -> Result<(), Status> {
+    if requests.next().await?.is_some_and(|it| !it.service.is_empty()) {
+        replies.send(&HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() }).await?;
+        return std::future::pending().await;
+    }
+    let mut standing = gateway.machine.node.standing();
+    loop {
+        let has_leader = gateway.machine.has_leader();
+        replies.send(&serving(has_leader)).await?;
+        // The wait cannot fail, because the channel's sender lives as long as the gateway.
+        drop(standing.wait_for(|it| it.is_current != has_leader).await);
+    }
+}
+
+fn serving(is_serving: bool) -> HealthCheckResponse {
+    let status = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+    HealthCheckResponse { status: status.into() }
 }

@@ -17,7 +17,7 @@
 //! * `gateway`: the same calls in JSON.
 //! * `frame`, `status`: gRPC's message framing and status codes.
 //! * `authority`: a workaround for an invalid header that old clients send.
-//! * [`source`]: an etcd client that reads the keys of a running etcd, for `quorate import`.
+//! * [`transfer`]: copies keys from a running etcd, or to one.
 
 mod convert;
 mod errors;
@@ -42,7 +42,7 @@ mod gateway;
 mod frame;
 mod status;
 mod authority;
-pub mod source;
+pub mod transfer;
 
 /// The messages, generated from `proto/` by `tests/generated.rs`. Public for tests only.
 #[doc(hidden)]
@@ -52,6 +52,10 @@ pub mod pb {
 
     pub mod etcdserverpb {
         include!("../generated/etcdserverpb.rs");
+    }
+
+    pub mod health {
+        include!("../generated/grpc.health.v1.rs");
     }
 
     pub mod v3lockpb {
@@ -73,6 +77,7 @@ use quorate_metrics::Scrape;
 use quorate_transport::admission::limits::limits;
 use quorate_transport::admission::turns::Turns;
 use quorate_transport::listen::browser::Hosts;
+use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::port::serve_each;
 use quorate_transport::sync::Mutex;
 use quorate_transport::wire::wrong_port::HelloGuard;
@@ -85,8 +90,8 @@ use self::caller::{EtcdCaller, Machine};
 use self::counts::Counts;
 use self::methods::Port;
 
-/// The etcd version that the gateway reports to clients. Kubernetes disables features if the version is older.
-pub const VERSION: &str = "3.5.21";
+/// The etcd version that the gateway reports by default. kubeadm refuses old versions.
+pub const VERSION: &str = "3.6.14";
 
 /// The timeout of a request. The timeout is long enough to outlast a failover.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,25 +102,31 @@ const SCRAPES_MAX: usize = 2;
 /// Returns the metrics of this machine, for Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> + Send + Sync>;
 
-/// Serves etcd clients until the process exits.
-///
-/// `client` is the machine's own client, which makes calls on behalf of each caller. `node` is this machine's node, and
-/// `cluster` holds what that node knows about its cluster. `hosts` are the host names that the operator has allowed.
+/// The machine that serves the port.
+pub struct Config {
+    pub cluster: KnownCluster,
+    pub node: OwnNode,
+    pub tls: Option<PortTls>,
+    /// The host names that the operator has allowed.
+    pub hosts: Vec<String>,
+    /// The version of etcd to report.
+    pub version: String,
+    pub metrics: Metrics,
+}
+
+/// Serves etcd clients until the process exits. `client` is the machine's own client, which makes calls on behalf of
+/// each caller.
 ///
 /// # Errors
 /// Fails if the port cannot be used.
 #[boxed(?Send)]
 pub async fn serve(
     listener: TcpListener,
-    cluster: KnownCluster,
+    config: Config,
     client: Router,
-    node: OwnNode,
-    hosts: Vec<String>,
-    metrics: Metrics,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let at = listener.local_addr()?;
-    // Local clients need no certificate.
-    let tls = cluster.credentials().tls.clone().filter(|_| !at.ip().is_loopback());
+    let Config { cluster, node, tls, hosts, version, metrics } = config;
     let feed = Feed::new(client.clone());
     let hosts = Hosts { names: hosts, is_loopback: at.ip().is_loopback(), has_tls: tls.is_some() };
     let machine = Arc::new(Machine {
@@ -126,6 +137,7 @@ pub async fn serve(
         node,
         feed: feed.clone(),
         ports: Mutex::default(),
+        version,
         port: at.port(),
         has_tls: tls.is_some(),
     });

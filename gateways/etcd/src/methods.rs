@@ -20,9 +20,7 @@ use crate::response::{
 };
 use crate::rpc::{Call, ResponseFuture};
 use crate::status::{Code, Status};
-use crate::{
-    Metrics, VERSION, cluster, errors, gateway, health, kv, lease, lock, range, users, watch,
-};
+use crate::{Metrics, cluster, errors, gateway, health, kv, lease, lock, range, users, watch};
 
 /// The room that is reserved for the response to `/metrics`.
 const SCRAPE_BYTES: usize = 32 << 10;
@@ -85,6 +83,8 @@ const METHODS: &[Method] = &[
     ("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |it| {
         it.unary(cluster::move_leader)
     }),
+    ("/grpc.health.v1.Health/Check", &[], |it| it.public(health::check)),
+    ("/grpc.health.v1.Health/Watch", &[], |it| it.without_login().stream(health::watch)),
     ("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |it| it.unary(users::enable)),
     ("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |it| it.unary(users::disable)),
     ("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |it| it.public(users::status)),
@@ -158,7 +158,7 @@ pub(crate) async fn answer(
     }
     match path {
         "/version" => {
-            let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
+            let version = json!({ "etcdserver": machine.version, "etcdcluster": machine.version });
             json_response(StatusCode::OK, &version)
         }
         "/metrics" => Box::pin(metrics(&port, arrival)).await,

@@ -59,6 +59,8 @@ pub(crate) struct Call {
     /// Whether the call must fail instead of waiting if this machine has no leader. The client can then try another
     /// machine.
     requires_leader: bool,
+    /// Whether the call needs no login, and runs with the permissions of the machine.
+    is_public: bool,
     /// Counts the operations in an encoded request.
     operations: fn(&[u8]) -> usize,
 }
@@ -74,7 +76,15 @@ impl Call {
         let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
             .iter()
             .any(|name| head.headers.get(*name).is_some_and(|value| value == "true"));
-        Self { machine, arrival, body, encoding, requires_leader, operations: |_| 0 }
+        Self {
+            machine,
+            arrival,
+            body,
+            encoding,
+            requires_leader,
+            is_public: false,
+            operations: |_| 0,
+        }
     }
 
     /// Marks the request as a transaction, so that its operations are counted.
@@ -82,9 +92,21 @@ impl Call {
         Self { operations: operations::count, ..self }
     }
 
+    pub(crate) fn without_login(self) -> Self {
+        Self { is_public: true, ..self }
+    }
+
     /// Authenticates the caller, and only then returns a reader for the body.
     async fn admit(self) -> Result<(Arc<EtcdCaller>, Frames), Status> {
         let Self { machine, arrival, body, encoding, .. } = self;
+        if self.is_public {
+            let frames =
+                Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, arrival.ticket.clone());
+            return Ok((
+                EtcdCaller::new(machine.gateway.clone(), machine, Some(arrival.ticket)),
+                frames,
+            ));
+        }
         if !machine.has_leader() {
             if self.requires_leader {
                 return Err(errors::no_majority());
@@ -174,18 +196,16 @@ impl Call {
         Resp: Into<Framed> + 'static,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
-        let Self { machine, arrival: Arrival { ticket, .. }, body, encoding, .. } = self;
+        let encoding = self.encoding.clone();
         Box::pin(async move {
             let result = async {
-                let mut frames =
-                    Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, ticket.clone());
+                let (gateway, mut frames) = self.without_login().admit().await?;
                 let request =
                     timeout(TIMEOUT, frames.next()).await.map_err(|_| errors::timed_out())?;
                 // Copy the request and drop the body, because the call may wait for a long time and must not keep a
                 // large buffer alive.
                 let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
                 drop(frames);
-                let gateway = EtcdCaller::new(machine.gateway.clone(), machine, Some(ticket));
                 let response = handle(request, |request| method(gateway.clone(), request)).await?;
                 encoding.encode(whole(response, &gateway).await?)
             };

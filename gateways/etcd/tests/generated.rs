@@ -8,7 +8,7 @@ use std::{env, fs};
 fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn std::error::Error>> {
     let fresh = tempfile::tempdir()?;
     let mut compiler = protox::Compiler::new(["proto"])?;
-    compiler.open_files(["rpc.proto", "lock.proto", "election.proto"])?;
+    compiler.open_files(["rpc.proto", "lock.proto", "election.proto", "health.proto"])?;
     // The JSON gateway reads and writes messages by these descriptors.
     fs::write(fresh.path().join("messages.bin"), compiler.encode_file_descriptor_set())?;
     prost_build::Config::new().out_dir(fresh.path()).compile_fds(compiler.file_descriptor_set())?;

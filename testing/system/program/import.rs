@@ -1,4 +1,4 @@
-//! `quorate import --from-etcd`, from a real etcd.
+//! `quorate import --from-etcd` and `quorate export --to-etcd`, with a real etcd.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -42,8 +42,10 @@ impl Etcdctl {
     /// Writes `count` keys with a prefix, each with a value of its own.
     fn fill(&self, prefix: &str, count: usize, value_bytes: usize) {
         let puts = (0..count).map(|at| format!("put {prefix}{at:05} {at:0value_bytes$}\n"));
-        let output = self.run(&["txn"], format!("\n{}\n\n", puts.collect::<String>()).as_bytes());
-        assert!(output.status.success(), "{}", stderr(&output));
+        for batch in puts.collect::<Vec<_>>().chunks(128) {
+            let output = self.run(&["txn"], format!("\n{}\n\n", batch.concat()).as_bytes());
+            assert!(output.status.success(), "{}", stderr(&output));
+        }
     }
 
     /// Returns the id of a new lease.
@@ -81,7 +83,7 @@ impl Move {
         let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
         let mut line = format!(
             "--listen-client-urls {url} --advertise-client-urls {url} --listen-peer-urls http://{peer} \
-             --max-txn-ops 5000 --bcrypt-cost 4 --heartbeat-interval 10 --election-timeout 100"
+             --bcrypt-cost 4 --heartbeat-interval 10 --election-timeout 100"
         );
         let mut old = vec![format!("--endpoints={url}")];
         if has_tls {
@@ -106,6 +108,10 @@ impl Move {
 
     fn import(&self, more: &[&str]) -> Output {
         self.fleet.run(&[&["import", "--from-etcd", &self.address], more].concat())
+    }
+
+    fn export(&self, more: &[&str]) -> Output {
+        self.fleet.run(&[&["export", "--to-etcd", &self.address], more].concat())
     }
 
     /// Imports through a proxy, which runs `meanwhile` once etcd has sent 50 kB.
@@ -178,12 +184,14 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
     assert!(both.old.run(&["put", "empty", ""], b"").status.success());
 
     let output = both.import(&["--prefix", "app/"]);
-    assert_ends(&output, 0, &["imported 1200 keys as of etcd revision 5", "new revisions"]);
+    assert_ends(&output, 0, &["has the 1200 keys of etcd's revision 14", "new revisions"]);
     assert_eq!(both.new.contents(), both.old.ok("get app/ --prefix").as_bytes());
     // A client that asks for an old etcd revision gets a compaction error, which makes it read the current state again.
     assert_ends(&both.new.run(&["get", "app0", "--rev", "5"], b""), 1, &["compacted"]);
-    assert_ends(&both.import(&[]), 3, &["has keys", "--merge"]);
-    assert_eq!(result(&both.import(&["--merge", "--json"]))["keys"], 1_203);
+    assert_ends(&both.import(&[]), 3, &["has 1200 keys", "--overwrite"]);
+    both.old.ok("del app/00007");
+    let found = result(&both.import(&["--overwrite", "--json"]));
+    assert_eq!(json!([found["keys"], found["written"], found["deleted"]]), json!([1_202, 3, 1]));
     assert_eq!(both.new.contents(), both.old.contents());
 }
 
@@ -208,9 +216,9 @@ fn keys_keep_their_leases() {
     both.old.ok(&format!("put event e --lease {long}"));
     both.old.ok(&format!("put leader l --lease {short}"));
     both.old.ok("put plain p");
-    assert_ends(&both.import(&[]), 0, &["2 keys with a lease", "the first one expires in 600s"]);
+    assert_ends(&both.import(&[]), 0, &["2 leases", "the first one expires in 600 s"]);
     // A second import must succeed even though the leases already exist.
-    assert_eq!(result(&both.import(&["--merge", "--json"]))["leased"], 2);
+    assert_eq!(result(&both.import(&["--overwrite", "--json"]))["written"], 0);
 
     for (lease, ttl, key) in [(&long, "TTL(3600s)", "[event]"), (&short, "TTL(600s)", "[leader]")] {
         let said = both.new.ok(&format!("lease timetolive {lease} --keys"));
@@ -234,9 +242,20 @@ fn changes_during_the_import_are_not_copied_but_an_ended_lease_takes_its_keys() 
         }
         etcd.ok(&format!("lease revoke {lease}"));
     });
-    let found = result(&output);
-    assert_eq!(json!([found["keys"], found["expired"], found["etcd_revision"]]), json!([40, 1, 3]));
+    assert_ends(&output, 7, &["the 40 keys of etcd's revision 3", "3 keys changed in etcd"]);
     assert!(both.new.contents() == before);
+}
+
+#[test]
+fn a_lease_that_ends_only_in_the_target_fails_the_import() {
+    let both = Move::start();
+    let lease = both.old.grant(600);
+    both.old.ok(&format!("put leader l --lease {lease}"));
+    both.old.fill("k", 3, 10_000);
+    let new = both.new.clone();
+    // The proxy pauses in the second reading of the source, which follows the copy.
+    let output = both.import_while(move |_| drop(new.ok(&format!("lease revoke {lease}"))));
+    assert_ends(&output, 3, &["leader was changed", "is incomplete"]);
 }
 
 #[test]
@@ -250,7 +269,7 @@ fn a_compaction_during_the_import_leaves_the_cluster_empty() {
     assert_ends(
         &output,
         3,
-        &["compacted revision 2", "run the import again", "nothing was imported"],
+        &["compacted revision 2", "run the command again", "no key was changed"],
     );
     assert_eq!(both.new.contents(), b"");
 }
@@ -260,7 +279,7 @@ fn refused_keys_are_named_and_left_out_only_on_request() {
     let both = Move::start();
     both.old.put(b"fine", b"1");
     both.old.put(b"large", &[b'v'; 2_000]);
-    both.old.put(&[b'k'; 1_025], b"2");
+    both.old.put(&[b'k'; 8_193], b"2");
     both.old.put(b"\xff\xffours", b"3");
     both.fleet.run_ok(&["settings", "set", "value_bytes_max", "1KiB"]);
     let named = [r"\xff\xffours: ", "kkk...: ", "key_bytes_max", "large: ", "value_bytes_max"];
@@ -268,11 +287,11 @@ fn refused_keys_are_named_and_left_out_only_on_request() {
     assert_ends(&output, 3, &[&named[..], &["refuses 3 of the keys", "--skip-refused"]].concat());
     assert_eq!(both.new.contents(), b"");
 
-    both.fleet.run_ok(&["settings", "set", "key_bytes_max", "2KiB"]);
+    both.fleet.run_ok(&["settings", "set", "key_bytes_max", "9KiB"]);
     let output = both.import(&["--skip-refused", "--json"]);
     assert_ends(&output, 0, &["large: ", "skipped 2 refused keys"]);
     let found = result(&output);
-    assert_eq!(json!([found["keys"], found["refused_keys"][0]["key"]]), json!([2, "large"]));
+    assert_eq!(json!([found["keys"], found["refused"]]), json!([2, 2]));
 }
 
 #[test]
@@ -324,4 +343,79 @@ fn what_is_not_an_etcd_gets_a_clear_error() {
         assert!(!stderr(&output).contains("secret"));
     }
     assert_ends(&import(&["db", "file"]), 2, &["cannot be used with"]);
+}
+
+#[test]
+fn keys_and_leases_go_back_to_etcd_and_in_again() {
+    let both = Move::start();
+    both.old.fill("old/", 300, 10);
+    assert_ends(&both.export(&["--overwrite"]), 3, &["Quorate has no keys", "direction"]);
+    assert_ends(&both.import(&[]), 0, &[]);
+    both.new.ok("del old/001 old/9");
+    both.new.fill("new/", 300, 14_000);
+    let lease = both.new.grant(600);
+    for key in ["queue/c", "queue/a", "queue/b"] {
+        both.new.ok(&format!("put {key} v --lease {lease}"));
+    }
+    both.fleet.run_ok(&["write", "temporary", "v", "--ttl", "1h"]);
+    assert_ends(&both.export(&[]), 3, &["writes 304 keys and deletes 200"]);
+    assert_ends(&both.export(&["--overwrite"]), 0, &["2 leases", "--bump-revision"]);
+    assert!(both.new.contents() == both.old.contents());
+    let order = both.old.ok("get queue/ --prefix --keys-only --sort-by CREATE");
+    assert_eq!(order, "queue/c\n\nqueue/a\n\nqueue/b\n\n");
+    assert!(both.old.ok(&format!("lease timetolive {lease}")).contains("TTL(600s)"));
+    assert_eq!(
+        result(&both.export(&["--overwrite", "--json"]))["written"],
+        1,
+        "the TTL is shorter now"
+    );
+
+    both.old.ok("put temporary changed --ignore-lease");
+    assert_ends(&both.import(&["--overwrite"]), 0, &[]);
+    assert!(both.new.contents() == both.old.contents());
+    let own = both.new.0[0].trim_start_matches("--endpoints=");
+    assert_ends(&both.fleet.run(&["export", "--to-etcd", own]), 2, &["this same cluster"]);
+    assert_ends(&both.fleet.run(&["export"]), 2, &["FILE"]);
+}
+
+#[test]
+fn a_lock_with_waiters_is_refused() {
+    let both = Move::start();
+    let leases = [(); 2].map(|()| both.old.grant(600));
+    for lease in &leases {
+        both.old.ok(&format!("put deploy/{} v --lease {lease}", lease.trim_start_matches('0')));
+    }
+    assert_ends(&both.import(&[]), 3, &["deploy has waiters"]);
+    both.old.ok(&format!("lease revoke {}", leases[1]));
+    assert_ends(&both.import(&[]), 0, &[]);
+}
+
+#[test]
+fn a_cluster_with_other_keys_keeps_them_and_raises_its_revision() {
+    let both = Move::start();
+    both.old.ok("put app/k v");
+    for _ in 0..5 {
+        both.new.ok("put other v");
+    }
+    assert_ends(&both.import(&["--prefix", "app/", "--overwrite"]), 0, &[]);
+    assert_eq!(both.new.contents(), b"app/k\nv\nother\nv\n");
+    assert_ends(&both.new.run(&["get", "app/k", "--rev", "2"], b""), 1, &["compacted"]);
+}
+
+#[test]
+fn another_lease_with_the_same_id_is_replaced_only_if_no_other_key_needs_it() {
+    let both = Move::start();
+    let grant = |address: &str, ttl: u32| {
+        let body = json!({ "ID": 7, "TTL": ttl }).to_string();
+        let url = format!("{}/v3/lease/grant", address.trim_start_matches("--endpoints="));
+        quorate_harness::succeeds(Command::new("curl").args(["-sf", "-d", &body, &url]));
+    };
+    grant(&both.address, 3_600);
+    grant(&both.new.0[0], 600);
+    both.old.ok("put app/k v --lease 7");
+    both.new.ok("put outside v --lease 7");
+    assert_ends(&both.import(&["--prefix", "app/"]), 3, &["keys outside the prefix"]);
+    assert_eq!(both.new.contents(), b"outside\nv\n");
+    assert_ends(&both.import(&["--overwrite"]), 0, &[]);
+    assert!(both.new.ok("lease timetolive 7").contains("TTL(3600s)"));
 }

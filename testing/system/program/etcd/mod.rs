@@ -3,10 +3,11 @@
 //! The modules [`keys`], [`elections`] and [`users`] send random requests to both Quorate and etcd, and compare the
 //! responses. [`corners`] does the same with rare requests.
 //!
-//! [`ranges`], [`watches`], [`layers`], [`machines`], [`details`] and [`port`] test Quorate alone, with the helpers in [`calls`].
+//! [`ranges`], [`watches`], [`layers`], [`machines`], [`details`], [`access`] and [`port`] test Quorate alone, with the helpers in [`calls`].
 //!
 //! [`concurrent`] checks what many clients see while machines are killed.
 
+mod access;
 mod both;
 mod calls;
 mod concurrent;

@@ -32,7 +32,7 @@ async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
         ("/health", "\"health\":\"true\""),
         ("/livez", "ok"),
         ("/readyz", "ok"),
-        ("/version", "\"etcdserver\":\"3.5"),
+        ("/version", "\"etcdserver\":\"3.6"),
         ("/metrics", "\nquorate_coordinates 1\n"),
         ("/metrics", &handled("OK", "Put", 3)),
         ("/metrics", &handled("OutOfRange", "Range", 1)),
