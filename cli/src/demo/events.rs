@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use quorate_trace_viewer::Trace;
 use quorate_trace_viewer::read::{EventId, EventRef};
-use quorate_transport::wire::trace_context;
 
 /// The kind of the event that [`mark`] records.
 const MARK: &str = "step";
@@ -20,7 +19,7 @@ pub(super) fn mark(title: &str) {
 
 /// Writes the buffered events of the demo's own client to the trace.
 pub(super) fn flush() {
-    if let Some(recorder) = trace_context::recorder() {
+    if let Some(recorder) = quorate_traces::current::get() {
         recorder.flush();
     }
 }

@@ -5,14 +5,12 @@
 //!
 //! * `narrator`: prints the steps, and collects them as chapters for the web page.
 //! * `titles`: the title and the introduction of each step.
-//! * `diagrams`: chooses and labels the events for the sequence diagram of each step.
 //! * `steps`: finds each step in the events, and puts it into words.
 //! * `events`: reads the events from the trace.
 //! * `falsify`: changes a value in the checkpoint of a stopped node.
 
 mod narrator;
 mod titles;
-mod diagrams;
 mod steps;
 mod events;
 mod falsify;

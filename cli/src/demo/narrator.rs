@@ -54,7 +54,7 @@ impl<'a> Narrator<'a> {
             match step(&events) {
                 Ok(description) => {
                     self.chapter().start = events.current()[0].id.clone();
-                    self.chapter().rows = description.rows;
+                    self.chapter().subject = description.subject;
                     return description.lines.into_iter().try_for_each(|line| self.add_line(line));
                 }
                 Err(missing) if is_late => {

@@ -2,19 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_trace_viewer::read::DiagramRow;
+use quorate_trace_viewer::read::EventId;
 
-use super::diagrams;
 use super::events::{Event, Events};
 
 /// The description of a step, or the name of the event that the trace does not show yet.
 pub(super) type Narration = Result<Description, &'static str>;
 
-/// One step in words, and as a sequence diagram.
+/// One step in words, and the event that concludes it.
 #[derive(Debug)]
 pub(super) struct Description {
     pub(super) lines: Vec<String>,
-    pub(super) rows: Vec<DiagramRow>,
+    pub(super) subject: EventId,
 }
 
 /// Describes the step in which the nodes register and the registry appoints a coordinator.
@@ -28,11 +27,6 @@ pub(super) fn appointment(events: &Events) -> Narration {
     if heard.len() < nodes.len() * nodes.len().saturating_sub(1) {
         return Err("heartbeats between all nodes");
     }
-    // The last node may register after the first coordinator has become active.
-    let mut rows = diagrams::view_change(&all[..=before.len()], None);
-    for late in all[before.len()..].iter().filter(|it| it.kind == "registered") {
-        rows.extend(diagrams::view_change(std::slice::from_ref(late), None));
-    }
     let lines = vec![
         format!("{} registered, and they exchange heartbeats.", list(nodes)),
         format!(
@@ -41,7 +35,7 @@ pub(super) fn appointment(events: &Events) -> Narration {
             serving.since(appointed)
         ),
     ];
-    Ok(Description { lines, rows })
+    Ok(Description { lines, subject: serving.id.clone() })
 }
 
 /// Describes how a write or a delete is sent to all `running` nodes, synced, and acknowledged. `action` is the client's
@@ -83,7 +77,7 @@ pub(super) fn change(events: &Events, action: &str, running: usize) -> Narration
         let late = late.map(|node| if node == coordinator { "its own disk" } else { node });
         lines.push(format!("{coordinator} did not wait for {}.", list(late)));
     }
-    Ok(Description { lines, rows: diagrams::change(events.current(), order, action) })
+    Ok(Description { lines, subject: reply.id.clone() })
 }
 
 /// Describes how the coordinator compares fingerprints before it answers a read.
@@ -106,7 +100,7 @@ pub(super) fn read(events: &Events) -> Narration {
             reply.since(request)
         ),
     ];
-    Ok(Description { lines, rows: diagrams::read(events.current(), asked.field("round")) })
+    Ok(Description { lines, subject: reply.id.clone() })
 }
 
 /// Describes a repair: the node `liar` reports a different fingerprint from the other nodes, and receives a snapshot of
@@ -143,7 +137,7 @@ pub(super) fn repair(events: &Events, liar: &str) -> Narration {
         ),
         format!("Now {liar} returns {}, like the other nodes.", healed.field("state")),
     ];
-    Ok(Description { lines, rows: diagrams::repair(all, lie, healed) })
+    Ok(Description { lines, subject: verdict.id.clone() })
 }
 
 /// Describes an election: the coordinator `killed` stops responding, the nodes vote, and the registry appoints the
@@ -174,7 +168,7 @@ pub(super) fn election(events: &Events, killed: &str) -> Narration {
         format!("The registry appointed {}{rank}.", serving.node),
         format!("The cluster was available again {} after the kill.", serving.since(&all[0])),
     ];
-    Ok(Description { lines, rows: diagrams::view_change(&all[..=before.len()], Some(last_beat)) })
+    Ok(Description { lines, subject: serving.id.clone() })
 }
 
 /// Describes a removal: the members report that the node `killed` is silent, and the registry activates a view without
@@ -191,9 +185,7 @@ pub(super) fn removal(events: &Events, killed: &str) -> Narration {
     }
     let proposal = before.iter().rfind(|it| it.kind == "proposing_other_members");
     let proposal = proposal.ok_or("a proposal to remove the node")?;
-    let (_, serving, later) = split(rest, "an active coordinator", |it| it.kind == "serving")?;
-    let rows =
-        diagrams::view_change(&all[..all.len() - later.len()], last_heartbeat(events, killed));
+    let (_, serving, _) = split(rest, "an active coordinator", |it| it.kind == "serving")?;
     let lines = vec![
         format!("{} reported that the heartbeats of {killed} had stopped.", list(reporters)),
         format!("{} asked the registry to remove {killed}.", proposal.node),
@@ -203,7 +195,7 @@ pub(super) fn removal(events: &Events, killed: &str) -> Narration {
             list(members(view))
         ),
     ];
-    Ok(Description { lines, rows })
+    Ok(Description { lines, subject: serving.id.clone() })
 }
 
 /// Splits `events` at the first `wanted` event, into the events before it, the event itself and the events after it.
@@ -245,9 +237,9 @@ fn most_common<'a>(answers: &BTreeMap<&'a str, &'a str>) -> Option<(&'a str, Vec
     groups.max_by_key(|(_, nodes): &(_, Vec<_>)| nodes.len())
 }
 
-/// The members in a field such as `view="e4/n2 {n1 n2 n4}"`.
+/// The members in a field such as `members="{n1 n2 n4}"`.
 fn members(event: &Event) -> Vec<&str> {
-    let inside = event.field("view").split(['{', '}']).nth(1);
+    let inside = event.field("members").split(['{', '}']).nth(1);
     inside.unwrap_or_default().split_whitespace().collect()
 }
 

@@ -7,8 +7,17 @@ use quorate_traces::level::Level;
 use crate::read::{EventRef, NO_EVENT, Trace};
 
 /// The polling RPCs. Events of level `trace`, such as heartbeats, also count as polls.
-const POLLS: &[&str] =
-    &["check_in", "metrics", "nodes", "progress", "register", "report_live", "status"];
+const POLLS: &[&str] = &[
+    "check_in",
+    "cursors",
+    "metrics",
+    "nodes",
+    "progress",
+    "register",
+    "report_live",
+    "status",
+    "trace",
+];
 
 /// The maximum number of events to search backwards from a refusal for the refused request. A small number is enough,
 /// because a server refuses immediately.
@@ -46,8 +55,11 @@ pub(super) fn background(trace: &Trace) -> Vec<bool> {
 }
 
 fn is_poll(event: EventRef<'_>) -> bool {
+    let is_of_layer = || event.text().contains(r"key=\xff\xff~layer/");
     if !event.text().contains("rpc=") {
-        return false;
+        let is_for_poll = || event.field("for").is_some_and(|it| POLLS.contains(&&*it));
+        return event.kind() == "waited"
+            && (is_of_layer() || is_for_poll() || event.process().role == "up");
     }
     let is_between_servers = event.text().contains("rpc=member.");
     let is_lookup = matches!(event.kind(), "coordinator" | "committed");
@@ -56,7 +68,7 @@ fn is_poll(event: EventRef<'_>) -> bool {
         event.receives_reply() || (event.sends() && event.text().contains("dir=request"));
     let is_lookup_of_machine = is_lookup && is_caller && event.process().address.is_some();
     let is_empty_append = event.kind() == "append" && event.text().contains(" entries=0");
-    let is_poll_of_layer = event.kind() == "read" && event.text().contains(r"key=\xff\xff~layer/");
+    let is_poll_of_layer = event.kind() == "read" && is_of_layer();
     event.level() == Level::Trace
         || is_lookup_of_machine
         || is_empty_append

@@ -146,7 +146,7 @@ fn survives(begins: &BTreeMap<u64, u64>, (of, index): EntryId, epoch: u64) -> bo
 }
 
 /// Parses `EPOCH.INDEX`.
-fn version(version: &str) -> Option<EntryId> {
+pub(super) fn version(version: &str) -> Option<EntryId> {
     let (epoch, index) = version.split_once('.')?;
     Some((epoch.parse().ok()?, index.parse().ok()?))
 }

@@ -17,6 +17,7 @@ const SERVER_KINDS: &[&str] = &[
     "this_server_leads",
     "this_server_no_longer_leads",
     "view_active",
+    "vote",
 ];
 
 /// Whether an event happened in a server that shares its process with a node.
@@ -65,4 +66,14 @@ pub(super) fn lane_host(event: EventRef<'_>) -> String {
 
 fn name_in(event: EventRef<'_>, name: String) -> String {
     if is_of_server(event) { server_name(&name) } else { name }
+}
+
+/// The label of a process's lane. Clients without a name of their own share a lane while they do not overlap.
+pub(super) fn shared_label(process: &Process) -> &str {
+    let number = process.label.strip_prefix("client-").filter(|it| it.len() == 8);
+    if number.is_some_and(|it| u32::from_str_radix(it, 16).is_ok()) {
+        "client"
+    } else {
+        &process.label
+    }
 }

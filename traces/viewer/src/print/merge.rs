@@ -1,5 +1,7 @@
 //! One trace of all processes, for Chrome and Perfetto.
 //!
+//! All rows belong to one process of the viewer, because Perfetto collapses several processes, and sorts them by their size.
+//!
 //! An overview comes first. Below it, the runs of a restarted process share one group of tracks, and background traffic
 //! has a track and a category of its own, so that its arrows can be hidden.
 //!
@@ -7,13 +9,13 @@
 //! with a node has a second track, `server`. Arrows lead from the slice of a send to the slice of its receipt, because
 //! viewers draw arrows only between slices. Every span has a unique id, so that viewers keep spans apart.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
 
 use serde_json::{Map, Value, json};
 
 use super::background::background;
-use super::lanes::{is_of_server, run_name};
+use super::lanes::{is_of_server, shared_label};
 use super::overview::{Period, overview};
 use super::page::Micros;
 use crate::read::{EventRef, Finding, NO_EVENT, SpanEvent, Trace};
@@ -21,17 +23,14 @@ use crate::read::{EventRef, Finding, NO_EVENT, SpanEvent, Trace};
 /// The maximum duration of an event's slice.
 const SLICE_NS_MAX: i64 = 20_000;
 
-/// The track of a process's events.
-const EVENTS_TRACK: u64 = 1;
-
-/// The track of the events of a server that shares its process with a node.
-const SERVER_TRACK: u64 = 2;
-
-/// The track of a process's background traffic.
-const BACKGROUND_TRACK: u64 = 3;
-
-/// The track of a process's first thread.
-const THREADS_FROM: u64 = 10;
+/// The rows of a process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Track {
+    Events,
+    /// The events of a server that shares its process with a node.
+    Server,
+    Background,
+}
 
 /// A summary of a merged trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,9 +55,20 @@ pub struct Merged {
 /// Fails if `out` cannot be written.
 pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
     let group_of = groups(trace);
-    let mut writer =
-        MergeWriter { out, first: true, merged: Merged::default(), next_id: 1, group_of };
+    let mut writer = MergeWriter {
+        out,
+        merged: Merged::default(),
+        next_id: 1,
+        group_of,
+        row_count: 0,
+        rows: BTreeMap::new(),
+    };
     write!(writer.out, "{{\"displayTimeUnit\":\"ns\",\"traceEvents\":[")?;
+    write!(
+        writer.out,
+        "\n{}",
+        json!({ "ph": "M", "pid": 1, "tid": 0, "ts": 0, "name": "process_name", "args": { "name": "Timeline" } })
+    )?;
     writer.overview(trace)?;
     writer.events(trace)?;
     writer.spans(trace)?;
@@ -71,21 +81,30 @@ pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
 /// For each process, returns the process whose tracks it is drawn on. A restarted process reuses the tracks of the
 /// previous run with the same label, unless the two runs overlap in time.
 fn groups(trace: &Trace) -> Vec<usize> {
-    let mut group_of: Vec<usize> = Vec::new();
-    for (number, process) in trace.processes.iter().enumerate() {
-        let start_ns = trace.events[process.events.start].at;
-        let previous = number.checked_sub(1).filter(|&previous| {
-            let has_ended = trace.last_at(previous) + SLICE_NS_MAX <= start_ns;
-            has_ended && trace.processes[previous].label == process.label
-        });
-        group_of.push(previous.map_or(number, |previous| group_of[previous]));
+    let start_ns = |number: usize| trace.events[trace.processes[number].events.start].at;
+    let label = |number: usize| shared_label(&trace.processes[number]);
+    let mut group_of: Vec<usize> = (0..trace.processes.len()).collect();
+    let mut by_start = group_of.clone();
+    by_start.sort_by_key(|number| start_ns(*number));
+    // The latest process of each group.
+    let mut latest: Vec<usize> = Vec::new();
+    for number in by_start {
+        let is_free = |it: &&mut usize| {
+            label(**it) == label(number) && trace.last_at(**it) + SLICE_NS_MAX <= start_ns(number)
+        };
+        match latest.iter_mut().find(is_free) {
+            Some(previous) => group_of[number] = group_of[std::mem::replace(previous, number)],
+            None => latest.push(number),
+        }
     }
     group_of
 }
 
 struct MergeWriter<W> {
     out: W,
-    first: bool,
+    row_count: u64,
+    /// The row of each track of a group.
+    rows: BTreeMap<(usize, Track), u64>,
     merged: Merged,
     /// The id of the next span.
     next_id: u64,
@@ -103,40 +122,61 @@ struct Open {
 
 impl<W: Write> MergeWriter<W> {
     /// Starts an entry with the fields that all entries share. The caller adds the other fields and the closing `}`.
-    fn entry(&mut self, phase: char, process: usize, track: u64, at_ns: i64) -> io::Result<()> {
-        let comma = if self.first { "" } else { "," };
-        self.first = false;
-        // The overview is not a real process, and uses the number after the last process.
-        let pid = self.group_of.get(process).unwrap_or(&process) + 1;
-        let ts = Micros(at_ns);
-        write!(self.out, "{comma}\n{{\"ph\":\"{phase}\",\"pid\":{pid},\"tid\":{track},\"ts\":{ts}")
+    fn entry(&mut self, phase: char, row: u64, at_ns: i64) -> io::Result<()> {
+        write!(self.out, ",\n{{\"ph\":\"{phase}\",\"pid\":1,\"tid\":{row},\"ts\":{}", Micros(at_ns))
     }
 
-    fn metadata(&mut self, process: usize, track: u64, what: &str, args: &Value) -> io::Result<()> {
-        self.entry('M', process, track, 0)?;
-        write!(self.out, ",\"name\":\"{what}\",\"args\":{args}}}")
+    /// Adds a row below all others, and returns its number.
+    fn add_row(&mut self, name: &str) -> io::Result<u64> {
+        self.row_count += 1;
+        let row = self.row_count;
+        for (what, args) in [
+            ("thread_name", json!({ "name": name })),
+            ("thread_sort_index", json!({ "sort_index": row })),
+        ] {
+            self.entry('M', row, 0)?;
+            write!(self.out, ",\"name\":\"{what}\",\"args\":{args}}}")?;
+        }
+        Ok(row)
     }
 
-    fn name_process(&mut self, process: usize, name: &str, order: usize) -> io::Result<()> {
-        self.metadata(process, 0, "process_name", &json!({ "name": name }))?;
-        self.metadata(process, 0, "process_sort_index", &json!({ "sort_index": order }))
+    fn row(&self, process: usize, track: Track) -> u64 {
+        self.rows[&(self.group_of[process], track)]
     }
 
-    fn name_track(&mut self, process: usize, track: u64, name: &str) -> io::Result<()> {
-        self.metadata(process, track, "thread_name", &json!({ "name": name }))?;
-        self.metadata(process, track, "thread_sort_index", &json!({ "sort_index": track }))
+    /// Adds the rows of the machines, then those of the clients, then those of background traffic.
+    fn add_rows(&mut self, trace: &Trace, tracks: &[Track]) -> io::Result<()> {
+        let used = trace
+            .events
+            .iter()
+            .zip(tracks)
+            .map(|(it, track)| (self.group_of[it.process as usize], *track));
+        let used: BTreeSet<_> =
+            used.chain(self.group_of.iter().map(|it| (*it, Track::Events))).collect();
+        let mut used = Vec::from_iter(used);
+        used.sort_by_key(|&(group, track)| {
+            let process = &trace.processes[group];
+            let label = shared_label(process);
+            (track == Track::Background, process.address.is_none(), label.len(), label)
+        });
+        for (group, track) in used {
+            let what = match track {
+                Track::Events => "events",
+                Track::Server => "server",
+                Track::Background => "background",
+            };
+            let row =
+                self.add_row(&format!("{}: {what}", shared_label(&trace.processes[group])))?;
+            self.rows.insert((group, track), row);
+        }
+        Ok(())
     }
 
     fn overview(&mut self, trace: &Trace) -> io::Result<()> {
-        let process = trace.processes.len();
-        let tracks = overview(trace, &self.group_of);
-        if !tracks.is_empty() {
-            self.name_process(process, "Overview", 0)?;
-        }
-        for (track, (name, periods)) in (1..).zip(tracks) {
-            self.name_track(process, track, &name)?;
+        for (name, periods) in overview(trace, &self.group_of) {
+            let row = self.add_row(&name)?;
             for Period { name, colour, start_ns, end_ns } in periods {
-                self.entry('X', process, track, start_ns)?;
+                self.entry('X', row, start_ns)?;
                 write!(
                     self.out,
                     ",\"dur\":{},\"cat\":\"overview\",\"cname\":\"{colour}\",\"name\":{}}}",
@@ -149,14 +189,14 @@ impl<W: Write> MergeWriter<W> {
     }
 
     fn events(&mut self, trace: &Trace) -> io::Result<()> {
-        for (number, process) in trace.processes.iter().enumerate() {
-            if self.group_of[number] == number {
-                self.name_process(number, &run_name(process), number + 1)?;
-                self.name_track(number, EVENTS_TRACK, "events")?;
-            }
-        }
-        let is_background = background(trace);
-        let mut named = BTreeSet::new();
+        let track_of =
+            |(is_background, index)| match (is_background, is_of_server(trace.event(index))) {
+                (true, _) => Track::Background,
+                (false, true) => Track::Server,
+                (false, false) => Track::Events,
+            };
+        let tracks: Vec<_> = background(trace).into_iter().zip(0..).map(track_of).collect();
+        self.add_rows(trace, &tracks)?;
         let mut arrows: Vec<(u32, u32)> = Vec::new();
         for (index, event) in (0..).zip(&trace.events) {
             if event.from != NO_EVENT {
@@ -171,15 +211,8 @@ impl<W: Write> MergeWriter<W> {
             let last = trace.processes[process].events.end - 1 == index as usize;
             let next = if last { i64::MAX } else { trace.events[index as usize + 1].at };
             let long = next.saturating_sub(at).min(SLICE_NS_MAX);
-            let (track, name) = match (is_background[index as usize], is_of_server(event)) {
-                (true, _) => (BACKGROUND_TRACK, "background"),
-                (false, true) => (SERVER_TRACK, "server"),
-                (false, false) => (EVENTS_TRACK, "events"),
-            };
-            if track != EVENTS_TRACK && named.insert((self.group_of[process], track)) {
-                self.name_track(process, track, name)?;
-            }
-            self.entry('X', process, track, at)?;
+            let track = tracks[index as usize];
+            self.entry('X', self.row(process, track), at)?;
             write!(
                 self.out,
                 ",\"dur\":{},\"cat\":\"event\",\"name\":{},\"args\":{}}}",
@@ -207,15 +240,15 @@ impl<W: Write> MergeWriter<W> {
     fn arrow(
         &mut self,
         phase: char,
-        (process, track): (usize, u64),
+        (process, track): (usize, Track),
         at_ns: i64,
         send: EventRef<'_>,
         receipt: u32,
     ) -> io::Result<()> {
-        self.entry(phase, process, track, at_ns)?;
+        self.entry(phase, self.row(process, track), at_ns)?;
         let name = send.field("rpc").unwrap_or_else(|| send.kind().to_owned());
         let binding = if phase == 'f' { ",\"bp\":\"e\"" } else { "" };
-        let category = if track == BACKGROUND_TRACK { "background" } else { "message" };
+        let category = if track == Track::Background { "background" } else { "message" };
         write!(
             self.out,
             "{binding},\"id\":{},\"cat\":\"{category}\",\"name\":{}}}",
@@ -227,13 +260,18 @@ impl<W: Write> MergeWriter<W> {
     fn spans(&mut self, trace: &Trace) -> io::Result<()> {
         for (process, files) in trace.span_files() {
             let mut open: HashMap<u64, Vec<Open>> = HashMap::new();
+            let label = shared_label(&trace.processes[process]);
             let mut last = trace.last_at(process);
             for file in files {
                 let mut written = Ok(());
                 let finding = file.read(trace, |event| {
                     last = last.max(event.at_ns);
                     if written.is_ok() {
-                        written = self.span_event(process, event, &mut open);
+                        written = self.span_event(
+                            process,
+                            SpanEvent { name: format!("{label}: {}", event.name), ..event },
+                            &mut open,
+                        );
                     }
                 });
                 written?;
@@ -251,10 +289,6 @@ impl<W: Write> MergeWriter<W> {
         open: &mut HashMap<u64, Vec<Open>>,
     ) -> io::Result<()> {
         match event.phase {
-            b'M' if event.name == "thread_name" => {
-                let track = THREADS_FROM.saturating_add(event.thread);
-                self.metadata(process, track, "thread_name", &Value::Object(event.args))
-            }
             b'b' => {
                 let SpanEvent { name, category, at_ns, .. } = event;
                 let span = Open { id: self.next_id, name, category, at_ns };
@@ -285,7 +319,7 @@ impl<W: Write> MergeWriter<W> {
         span: &Open,
         args: &Map<String, Value>,
     ) -> io::Result<()> {
-        self.entry(phase, process, EVENTS_TRACK, at_ns)?;
+        self.entry(phase, self.row(process, Track::Events), at_ns)?;
         let category = if span.category.is_empty() { "span" } else { &span.category };
         write!(
             self.out,

@@ -11,6 +11,7 @@ mod question;
 mod explain;
 mod entry_ranges;
 mod timeline;
+mod diagrams;
 mod page;
 
 pub use explain::{explain, explain_with_background};

@@ -21,9 +21,12 @@ pub(super) fn overview(trace: &Trace, group_of: &[usize]) -> Vec<(String, Vec<Pe
             nodes.entry(group).or_default().extend(roles(trace, process));
         }
     }
-    let nodes = nodes.into_iter().map(|(group, it)| (trace.processes[group].label.clone(), it));
+    let nodes = nodes
+        .into_iter()
+        .map(|(group, it)| (format!("{}: role", trace.processes[group].label), it));
     let mut tracks = vec![("steps".to_owned(), chapters(trace))];
     tracks.extend(nodes);
+    tracks[1..].sort_by_key(|(name, _)| (name.len(), name.clone()));
     for (_, periods) in &mut tracks {
         periods.retain(|period| period.start_ns < period.end_ns);
     }
@@ -52,7 +55,7 @@ fn roles(trace: &Trace, process: &Process) -> Vec<Period> {
     let mut periods: Vec<Period> = Vec::new();
     for event in events {
         let (name, colour) = match trace.symbols.get(event.kind) {
-            "serving" => ("coordinator", "rail_response"),
+            "serving" | "coordinating" => ("coordinator", "rail_response"),
             kind if kind == "stepped_down" || periods.is_empty() => {
                 ("running", "thread_state_running")
             }

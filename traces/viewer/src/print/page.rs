@@ -6,9 +6,10 @@ use std::io::{self, Write};
 use serde_json::{Value, json};
 
 use super::background::background;
-use super::lanes::{is_of_server, run_name, server_name};
-use super::timeline::{killed, timeline};
-use crate::read::{Chapter, Trace};
+use super::diagrams::{Diagrams, Row};
+use super::lanes::{is_of_server, run_name, server_name, shared_label};
+use super::timeline::{TimelineEntry, killed, requests, timeline};
+use crate::read::{Trace, duration};
 
 /// Stores every string once.
 #[derive(Default)]
@@ -84,17 +85,17 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     column(&mut out, "request", request)?;
     last_column(&mut out, "text", spans.iter().map(|span| strings.add(&span.text)))?;
     write!(out, "}},")?;
-    let timeline = timeline(trace).into_iter().map(|one| {
+    let entries = timeline(trace);
+    let timeline = entries.iter().map(|one| {
         let took = one.took_ns.map(|ns| ns as f64 / 1e3);
         let first = positions[one.index as usize];
-        match one.answer {
+        match one.request.as_ref().map(|it| it.last) {
             Some(answer) => json!([first, took, one.text, positions[answer as usize]]),
             None => json!([first, took, one.text]),
         }
     });
     column(&mut out, "timeline", timeline)?;
-    let chapters = trace.chapters.iter().map(|it| chapter(trace, it, &positions));
-    column(&mut out, "chapters", chapters)?;
+    column(&mut out, "chapters", chapters(trace, &entries, &positions).iter())?;
     let findings = trace.findings.iter().chain(&of_spans).map(|finding| json!(finding.text));
     column(&mut out, "findings", findings)?;
     column(&mut out, "kinds", kinds.texts.iter().map(|text| json!(text)))?;
@@ -139,18 +140,34 @@ impl Lanes {
     }
 }
 
-/// Converts a chapter to JSON. `positions` maps the index of each event in the trace to its index in the document.
-fn chapter(trace: &Trace, chapter: &Chapter, positions: &[u32]) -> Value {
-    let rows = chapter.rows.iter().filter_map(|row| {
-        let tone = format!("{:?}", row.tone).to_lowercase();
-        Some(json!([positions[row.event.index_in(trace)?], row.text, tone]))
+/// Returns the trace's own chapters, then one for each incident of the summary, then one for each of its requests.
+/// `positions` maps the index of each event in the trace to its index in the document.
+fn chapters(trace: &Trace, entries: &[TimelineEntry], positions: &[u32]) -> Vec<Value> {
+    let diagrams = Diagrams::new(trace, positions);
+    let rows = |rows: Vec<Row>| -> Value {
+        let row = |(index, text, tone): Row| {
+            json!([positions[index as usize], text, format!("{tone:?}").to_lowercase()])
+        };
+        rows.into_iter().map(row).collect()
+    };
+    let own = trace.chapters.iter().filter_map(|it| {
+        let subject = it.subject.index_in(trace)? as u32;
+        let request = || requests(trace).into_iter().find(|it| trace.events[it.last as usize].from == subject);
+        let diagram = diagrams.incident(subject).or_else(|| Some(diagrams.request(&request()?)))?;
+        Some(json!({ "title": it.title, "introduction": it.introduction, "lines": it.lines, "rows": rows(diagram) }))
     });
-    json!({
-        "title": chapter.title,
-        "introduction": chapter.introduction,
-        "lines": chapter.lines,
-        "rows": rows.collect::<Vec<_>>(),
-    })
+    let mut entries: Vec<_> = entries.iter().enumerate().collect();
+    entries.sort_by_key(|(_, it)| it.request.as_ref().map(|_| std::cmp::Reverse(it.took_ns)));
+    let of_summary = entries.into_iter().filter_map(|(number, it)| {
+        let (diagram, lines) = match &it.request {
+            Some(request) => (diagrams.request(request), request.breakdown(trace)),
+            None => (diagrams.incident(it.index)?, Vec::new()),
+        };
+        let took = it.took_ns.map(|ns| format!(" ({})", duration(ns).replace(' ', "\u{a0}"))).unwrap_or_default();
+        let introduction = format!("{} after the start of the trace.", duration(trace.event(it.index).at_ns()));
+        Some(json!({ "title": format!("{}{took}", it.text), "introduction": introduction, "lines": lines, "rows": rows(diagram), "entry": number }))
+    });
+    own.chain(of_summary).collect()
 }
 
 fn process(trace: &Trace, process: &crate::read::Process, was_killed: bool) -> Value {
@@ -160,7 +177,7 @@ fn process(trace: &Trace, process: &crate::read::Process, was_killed: bool) -> V
         "end": micros(process.events.end - 1),
         "killed": was_killed,
         "name": run_name(process),
-        "host": process.label,
+        "host": shared_label(process),
         "log": process.host,
         "run": process.run,
         "role": process.role,

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
 
+use super::background::background;
 use super::lanes::lane_name;
 use super::question::events_of_request;
-use crate::read::{NO_EVENT, Process, Trace, duration};
+use crate::read::{Event, NO_EVENT, Process, Trace, duration};
 
 /// A timeline has at most this many requests, the slowest ones.
-const LISTED_MAX: usize = 100;
+const LISTED_MAX: usize = 20;
 
 /// Steps that took less than one twentieth of the request are left out.
 const SHOWN_DIVISOR: i64 = 20;
@@ -21,19 +22,21 @@ const LOOKUP_PAUSE_NS_MAX: i64 = 1_000_000_000;
 /// idle.
 const CONNECT_NS_MAX: i64 = 50_000_000;
 
+/// A request that failed sooner is not listed. It was redirected, or the trace ended.
+const FAILED_NS_MIN: i64 = 50_000_000;
+
 /// One line of a timeline.
 pub(super) struct TimelineEntry {
     /// The index of the entry's first event.
     pub(super) index: u32,
     pub(super) took_ns: Option<i64>,
     pub(super) text: String,
-    /// For a request, the index of its response event.
-    pub(super) answer: Option<u32>,
+    pub(super) request: Option<Request>,
 }
 
 impl TimelineEntry {
     fn incident(index: u32, text: String) -> Self {
-        Self { index, took_ns: None, text, answer: None }
+        Self { index, took_ns: None, text, request: None }
     }
 
     fn order(&self, trace: &Trace) -> (i64, u32) {
@@ -50,7 +53,7 @@ pub(super) fn timeline(trace: &Trace) -> Vec<TimelineEntry> {
             index: request.begin,
             took_ns: Some(request.took_ns),
             text: request.name(trace),
-            answer: Some(request.last),
+            request: Some(request),
         })
         .collect();
     all.extend(incidents(trace));
@@ -58,11 +61,15 @@ pub(super) fn timeline(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// All starts, stops, votes, appointments and takeovers, sorted by time.
+/// All starts, stops, votes, appointments, views and repairs, sorted by time.
 pub(super) fn incidents(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = lifetimes(trace);
     all.extend(elections(trace));
     all.extend(takeovers(trace));
+    let verdicts = trace.events().filter(|event| event.kind() == "outvoted_a_node");
+    all.extend(verdicts.filter_map(|it| {
+        Some(TimelineEntry::incident(it.index(), format!("{} was outvoted", it.field("node")?)))
+    }));
     all.sort_by_key(|one| one.order(trace));
     all
 }
@@ -85,47 +92,107 @@ pub fn slowest_requests(
     let requests: Vec<_> = requests(trace).into_iter().filter(is_about_key).take(limit).collect();
     for request in &requests {
         let took = request.took_ns;
-        let steps = request.steps(trace).into_iter();
-        let steps = steps.filter(|(_, ns)| ns * SHOWN_DIVISOR >= took);
-        let steps: Vec<_> = steps.map(|(what, ns)| format!("{} {what}", duration(ns))).collect();
+        let steps = request.breakdown(trace);
         writeln!(out, "{} took {}: {}", request.name(trace), duration(took), steps.join(", "))?;
     }
     Ok(requests.len())
 }
 
-/// A client's request about a key, from its first attempt to the answer.
-struct Request {
+/// A client's request, from its first attempt to the answer.
+pub(super) struct Request {
     /// The first call that looked up the coordinator, or `first` if there was none.
     begin: u32,
     /// The first message that mentions the key.
-    first: u32,
-    last: u32,
+    pub(super) first: u32,
+    pub(super) last: u32,
     took_ns: i64,
+    /// The reason why the request has no answer, or no steps. `last` is then the refusal, or equals `first`.
+    pub(super) failure: Option<String>,
 }
 
-/// The requests that were answered, the slowest first.
-fn requests(trace: &Trace) -> Vec<Request> {
+/// The requests, the slowest first. Each is timed at its client or, if that is untraced, at its node.
+pub(super) fn requests(trace: &Trace) -> Vec<Request> {
+    let is_background = background(trace);
     let mut open = HashMap::new();
-    let mut all = Vec::new();
+    // The failed waits by process and key, each with its times. They replace the attempts that were sent meanwhile.
+    let mut failed: HashMap<_, Vec<_>> = HashMap::new();
+    let mut all: Vec<Request> = Vec::new();
+    // The positions in `all` by process and key, until a `waited` event has corrected the time.
+    let mut answered: HashMap<_, Vec<usize>> = HashMap::new();
+    let mut answered_at = HashMap::new();
+    let subject = |it: &Event| it.request.ok_or((it.process, it.key));
     for &index in &trace.order {
         let event = &trace.events[index as usize];
-        // A process without an address is a client, because every server and node has one.
-        let is_client = trace.processes[event.process as usize].address.is_none();
-        let Some(key) = event.key.filter(|_| is_client) else { continue };
-        let about = (event.process, event.kind, event.request.unwrap_or(key));
         let details = trace.event(index);
-        if details.sends() {
+        if details.kind() == "waited" {
+            let us = details.field("us").and_then(|us| us.parse::<u32>().ok());
+            let took_ns = i64::from(us.unwrap_or(0)) * 1000;
+            let times = event.at - took_ns..=event.at;
+            let failure = details.field("failed").map(|why| why.to_string());
+            let answers =
+                answered.get_mut(&(event.process, event.key)).filter(|_| failure.is_none());
+            let is_within = |at: &usize| times.contains(&trace.event(all[*at].last).at_ns());
+            if let Some(at) = answers.and_then(Vec::pop).filter(is_within) {
+                all[at].took_ns = all[at].took_ns.max(took_ns);
+            } else if !is_background[index as usize] {
+                if failure.is_some() {
+                    failed.entry((event.process, event.key)).or_default().push(times);
+                }
+                let caller = &details.process().label;
+                let failure = failure.or_else(|| Some(format!("{caller} waited for the answer")));
+                all.push(Request { begin: index, first: index, last: index, took_ns, failure });
+            }
+            continue;
+        }
+        let is_client = details.process().address.is_none();
+        let is_call =
+            is_client || (details.text().contains("rpc=store.") && !is_background[index as usize]);
+        let Some(id) = event.request.or(event.key).filter(|_| is_call && details.kind() != "watch")
+        else {
+            continue;
+        };
+        let about = (event.process, event.kind, id, details.field("call"));
+        let is_reply = details.text().contains("dir=reply") || (is_client && details.receives());
+        if !is_reply && !details.receives() {
             // A retry is part of the same request.
             open.entry(about).or_insert(index);
-        } else if details.receives()
-            && details.field("refused").is_none()
-            && let Some(first) = open.remove(&about)
+        } else if !is_reply || details.sends() {
+            // This is the node's side of a traced client's call.
+        } else if details.field("refused").is_some()
+            && details.receives()
+            && event.request.is_some()
         {
-            let begin = first_attempt(trace, first);
+            // The caller may retry.
+        } else if let Some(first) = open.remove(&about) {
+            let begin = if is_client { first_attempt(trace, first) } else { first };
             let took_ns = event.at - trace.events[begin as usize].at;
-            all.push(Request { begin, first, last: index, took_ns });
+            let failure = details.field("refused").map(|why| format!("refused: {why}"));
+            if failure.is_none() {
+                answered.entry((event.process, event.key)).or_default().push(all.len());
+                answered_at.insert(subject(event), event.at);
+            }
+            all.push(Request { begin, first, last: index, took_ns, failure });
         }
     }
+    for first in BTreeSet::from_iter(open.into_values()) {
+        let event = &trace.events[first as usize];
+        let mut waits = failed.get(&(event.process, event.key)).into_iter().flatten();
+        if event.sends && waits.any(|times| times.contains(&event.at)) {
+            continue;
+        }
+        let (end, why) = match answered_at.get(&subject(event)).filter(|at| **at > event.at) {
+            // The time of the retry includes this attempt.
+            Some(_) if event.sends => continue,
+            Some(at) if event.request.is_some() => (*at, "only a retry was answered"),
+            _ => (
+                trace.events[trace.event(first).process().events.end - 1].at,
+                "no success until the trace ended",
+            ),
+        };
+        let failure = Some(why.to_owned());
+        all.push(Request { begin: first, first, last: first, took_ns: end - event.at, failure });
+    }
+    all.retain(|it| it.failure.is_none() || it.took_ns >= FAILED_NS_MIN);
     all.sort_by_key(|request| Reverse(request.took_ns));
     all
 }
@@ -158,10 +225,21 @@ fn first_attempt(trace: &Trace, first: u32) -> u32 {
 
 impl Request {
     /// Returns a label such as `write lamp`.
-    fn name(&self, trace: &Trace) -> String {
+    pub(super) fn name(&self, trace: &Trace) -> String {
         let event = &trace.events[self.first as usize];
-        let key = event.key.map_or("", |key| trace.symbols.get(key));
-        format!("{} {key}", trace.symbols.get(event.kind))
+        let key = event.key.map_or("(no key)", |key| trace.symbols.get(key));
+        let details = trace.event(self.first);
+        format!("{} {key}", details.field("for").as_deref().unwrap_or(details.kind()))
+    }
+
+    /// Describes the longest steps.
+    pub(super) fn breakdown(&self, trace: &Trace) -> Vec<String> {
+        if let Some(why) = &self.failure {
+            return vec![why.clone()];
+        }
+        let steps =
+            self.steps(trace).into_iter().filter(|(_, ns)| ns * SHOWN_DIVISOR >= self.took_ns);
+        steps.map(|(what, ns)| format!("{} {what}", duration(ns))).collect()
     }
 
     /// The events that the request may have waited for.
@@ -180,6 +258,7 @@ impl Request {
                 from != NO_EVENT
                     && event(from).process == event(self.first).process
                     && event(from).key == event(self.first).key
+                    && trace.event(from).field("call") == trace.event(self.first).field("call")
             };
             events.extend(
                 of_replier
@@ -201,15 +280,17 @@ impl Request {
             trace.processes[trace.events[index as usize].process as usize].label.as_str()
         };
         let mut steps = BTreeMap::new();
-        if self.begin != self.first {
-            let ns = trace.event(self.first).at_ns() - trace.event(self.begin).at_ns();
-            steps.insert("finding the coordinator".to_owned(), ns);
+        let visible_ns = trace.event(self.last).at_ns() - trace.event(self.first).at_ns();
+        if self.took_ns > visible_ns {
+            steps.insert("finding the coordinator".to_owned(), self.took_ns - visible_ns);
         }
         let mut index = self.last;
         while index != self.first {
             let event = trace.event(index);
             let sent = trace.events[index as usize].from;
-            let (before, what) = if events.contains(&sent) {
+            let (before, what) = if events.contains(&sent) && name(sent) == name(index) {
+                (sent, format!("processing on {}", name(index)))
+            } else if events.contains(&sent) {
                 (sent, format!("in transit from {} to {}", name(sent), name(index)))
             } else {
                 let is_sync = event.kind() == "fsync";
@@ -220,9 +301,21 @@ impl Request {
                 let Some(before) = events.range(first as u32..index).copied().rfind(needed) else {
                     break;
                 };
-                let what = match (is_sync, event.sends() && trace.event(before).sends()) {
+                let has_failed =
+                    trace.event(before).sends() || trace.event(before).field("refused").is_some();
+                let is_vote = |it: u32| trace.event(it).kind() == "confirm";
+                let what = match (is_sync, event.sends() && has_failed) {
                     (true, _) => format!("syncing the log on {}", name(index)),
                     (_, true) if name(index) == name(self.first) => "waiting to retry".to_owned(),
+                    _ if event.process().address.is_none()
+                        && event.text().contains("peer=untraced") =>
+                    {
+                        "waiting for a machine that was not traced (see `quorate trace record`)"
+                            .to_owned()
+                    }
+                    _ if event.kind() == "read" && (before..index).any(is_vote) => {
+                        format!("on {}, which asked a majority", name(index))
+                    }
                     _ => format!("processing on {}", name(index)),
                 };
                 (before, what)
@@ -245,10 +338,12 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
             let text = format!("{} {what}", process.label);
             all.push(TimelineEntry::incident(index as u32, text));
         };
-        if process.lost_head == 0 {
+        if process.lost_head == 0 && (!process.is_excerpt || process.run > 1) {
             add(process.events.start, "started");
         }
         let what = match (process.lost_tail, was_killed) {
+            (false, _) if process.is_excerpt => continue,
+            (true, true) if process.is_excerpt => "went silent",
             (false, _) => "stopped",
             (true, true) => "was killed",
             (true, false) => "is still running or was killed",
@@ -263,7 +358,7 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
 /// without its node.
 pub(super) fn killed(trace: &Trace) -> Vec<bool> {
     let views = trace.events().filter(|event| event.kind() == "view_active");
-    let views: Vec<_> = views.filter_map(|event| Some((event, event.field("view")?))).collect();
+    let views: Vec<_> = views.filter_map(|event| Some((event, event.field("members")?))).collect();
     let was_killed = |process: &Process| {
         let is_next_run = |other: &Process| other.name == process.name && other.run > process.run;
         let end = trace.events[process.events.end - 1].at;
@@ -298,7 +393,7 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
             }
             "appointing" => {
                 let Some(node) = event.field("node") else { continue };
-                (event.field("view"), format!("{} appointed {}", lane_name(event), name_of(node)))
+                (event.field("epoch"), format!("{} appointed {}", lane_name(event), name_of(node)))
             }
             _ => continue,
         };
@@ -309,19 +404,42 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// Returns the changes of coordinator, each with the time for which the previous coordinator had been silent.
+/// Returns the new views. A change of coordinator has the time for which the previous one had been silent.
 fn takeovers(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = Vec::new();
     let mut serving = BTreeMap::new();
-    for event in trace.events().filter(|event| event.kind() == "serving") {
-        let process = trace.events[event.index() as usize].process;
-        let before =
-            serving.insert(&event.process().cluster, process).filter(|before| *before != process);
-        let Some(before) = before else { continue };
-        let before = &trace.processes[before as usize];
-        let silent = event.at_ns() - trace.events[before.events.end - 1].at;
-        let text = format!("{} took over from {}", event.process().label, before.label);
-        let took_ns = (silent > 0).then_some(silent);
+    let mut members = String::new();
+    for event in trace.events() {
+        let process = event.process();
+        let before = match event.kind() {
+            "serving" | "coordinating" => serving.insert(&process.cluster, process),
+            "proposing_other_members" | "view_active" => {
+                members = event.field("members").unwrap_or_default();
+                continue;
+            }
+            _ => continue,
+        };
+        let label = &process.label;
+        let (text, took_ns) = match before {
+            _ if event.kind() == "coordinating" => continue,
+            None => (format!("{label} became the coordinator"), None),
+            Some(before) if before == process => {
+                (format!("the members changed to {members}"), None)
+            }
+            Some(before) => {
+                // The peers have heard of more than a recording has fetched.
+                let heard = trace
+                    .events
+                    .iter()
+                    .filter(|it| it.from_host == Some(before.symbol) && it.from == NO_EVENT);
+                let last =
+                    heard.map(|it| it.at).fold(trace.events[before.events.end - 1].at, i64::max);
+                (
+                    format!("{label} took over from {}", before.label),
+                    Some(event.at_ns() - last).filter(|ns| *ns > 0),
+                )
+            }
+        };
         all.push(TimelineEntry { took_ns, ..TimelineEntry::incident(event.index(), text) });
     }
     all

@@ -20,34 +20,8 @@ pub struct Chapter {
     pub lines: Vec<String>,
     /// The event at which the chapter starts. The chapter lasts until the next one starts.
     pub start: EventId,
-    /// The rows of the sequence diagram, from top to bottom.
-    pub rows: Vec<DiagramRow>,
-}
-
-/// One row of a sequence diagram. A receive event is drawn as an arrow from its sender, and any other event as a note.
-#[derive(Clone, Debug)]
-pub struct DiagramRow {
-    /// The event that the row shows.
-    pub event: EventId,
-    /// The label of the arrow, or the text of the note.
-    pub text: String,
-    /// Selects the colour.
-    pub tone: Tone,
-}
-
-/// The meaning of a row in a sequence diagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Tone {
-    /// An ordinary step of the protocol.
-    Plain,
-    /// A client's request, or the response to it.
-    Client,
-    /// A result, such as a commit.
-    Success,
-    /// A fault, or the detection of one.
-    Fault,
-    /// The last event of a killed process. The line of the process ends here.
-    Killed,
+    /// The event whose diagram the chapter shows: the end of an incident, or a response.
+    pub subject: EventId,
 }
 
 impl EventRef<'_> {

@@ -34,6 +34,7 @@ impl Scene {
     pub(crate) fn add(&mut self, name: &'static str, role: &str, ahead: i64) -> &mut Self {
         let time = Arc::new(AtomicU64::new(self.now_ns.saturating_add_signed(ahead)));
         let identity = ProcessIdentity {
+            is_excerpt: false,
             role: role.to_owned(),
             address: (role != "client").then(|| format!("{name}:4747")),
             cluster: Some("c0ffee".to_owned()),

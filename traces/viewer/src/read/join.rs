@@ -228,6 +228,7 @@ impl Trace {
             machine: None,
             lost_head,
             lost_tail,
+            is_excerpt: false,
             note: String::new(),
             events: events.clone(),
             symbol,
@@ -249,6 +250,7 @@ impl Trace {
                     "cluster" => process.cluster = Some(value),
                     "node" => process.node = Some(value),
                     "machine" => process.machine = Some(value),
+                    "excerpt" => process.is_excerpt = true,
                     "boot" => process.boot = Some(value),
                     _ => {}
                 }

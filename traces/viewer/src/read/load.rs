@@ -183,6 +183,13 @@ pub(crate) fn read_log(log: &LogFile, data: &mut LogData) -> Vec<Segment> {
     segments
 }
 
+/// Reads a log that is in memory.
+pub(crate) fn read_bytes(log: &[u8], data: &mut LogData) -> Vec<Segment> {
+    let mut reader = LogReader::new(0, data);
+    reader.read(log, false).expect("reading from memory cannot fail");
+    reader.segments
+}
+
 struct LogReader<'a> {
     directory: usize,
     data: &'a mut LogData,

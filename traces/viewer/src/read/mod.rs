@@ -26,7 +26,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 pub use align::{Alignment, Clock};
-pub use chapter::{Chapter, DiagramRow, EventId, Tone};
+pub use chapter::{Chapter, EventId};
 pub use finding::{Finding, FindingKind};
 pub use line::FieldIter;
 
@@ -119,6 +119,8 @@ pub struct Process {
     pub lost_head: u64,
     /// Whether the end of the log may be missing: it has no `stop` event, or other processes know of later events.
     pub lost_tail: bool,
+    /// Whether the recording began while the process was running.
+    pub is_excerpt: bool,
     /// A description of the log's problems. Empty if there are none.
     pub note: String,
     pub(crate) events: Range<usize>,
@@ -179,6 +181,19 @@ impl Trace {
         order::order(&mut trace);
         trace.spans = spans::open(&files.spans, &mut trace);
         Ok(trace)
+    }
+
+    /// Like [`load`](Self::load), but for logs in memory, and without spans. The `warnings` become findings. Returns `None`
+    /// if no log has an event.
+    pub fn of_logs(logs: impl Iterator<Item = Vec<u8>>, warnings: Vec<String>) -> Option<Self> {
+        let mut data = load::LogData::default();
+        data.findings.extend(warnings.into_iter().map(|it| Finding::new(FindingKind::LeftOut, it)));
+        let segments = logs.flat_map(|log| load::read_bytes(&log, &mut data)).collect();
+        let mut trace = Some(join::join(segments, data, &Limits::default()))
+            .filter(|it| !it.events.is_empty())?;
+        align::align(&mut trace);
+        order::order(&mut trace);
+        Some(trace)
     }
 
     /// Adds chapters, in the order of time. The web page then opens on the first chapter.

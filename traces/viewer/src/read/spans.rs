@@ -29,12 +29,11 @@ pub(crate) struct SpanFile {
 /// An entry of a span file, with its time aligned.
 #[derive(Debug)]
 pub(crate) struct SpanEvent {
-    /// `b` begins a span, `e` ends it, and `M` names a thread.
+    /// `b` begins a span, and `e` ends it.
     pub(crate) phase: u8,
     pub(crate) at_ns: i64,
     pub(crate) name: String,
     pub(crate) category: String,
-    pub(crate) thread: u64,
     pub(crate) id: u64,
     pub(crate) args: Map<String, Value>,
 }
@@ -171,7 +170,6 @@ fn parse_event(mut entry: Value, start: i64) -> Option<SpanEvent> {
         at_ns: start.saturating_add(after as i64).max(0),
         name: text(&entry["name"]),
         category: text(&entry["cat"]),
-        thread: entry["tid"].as_u64().unwrap_or(0),
         id: entry["id"].as_u64().unwrap_or(0),
         args: args.into_iter().map(unquote).collect(),
     })

@@ -1,4 +1,4 @@
-// Chapters: a guided tour with one sequence diagram per step. The rows of a diagram are evenly spaced, so steps that take
+// Chapters: one sequence diagram for each incident or slow request, or for each step of a tour. The rows of a diagram are evenly spaced, so steps that take
 // microseconds are as readable as those that take seconds. A message is drawn in the row of its arrival.
 
 class Chapters {
@@ -15,7 +15,10 @@ class Chapters {
       page.fit(false);
     });
     const link = ({ title }, n) => make("li", {}, make("button", { type: "button", onclick: () => this.open(n) }, title));
-    $("contents").replaceChildren(...this.all.map(link));
+    // If there is a tour, the other chapters open only from the summary.
+    const tour = this.all.filter(({ entry }) => entry === undefined);
+    this.listed = tour.length ? tour : this.all;
+    $("contents").replaceChildren(...this.listed.map(link));
     // All diagrams have the same columns, so a node stays in its place from chapter to chapter.
     const ends = this.all.flatMap(({ rows }) => rows.flatMap(([event]) => this.ends(event)));
     const rank = (name) => (name === "registry" ? 2 : name.startsWith("client") ? 0 : 1);
@@ -37,7 +40,7 @@ class Chapters {
     const { title, introduction, lines, rows } = this.all[n];
     [...$("contents").children].forEach((item, k) => item.firstChild.setAttribute("aria-current", String(k === n)));
     const line = (text) => (text.startsWith("> ") ? make("li", { class: "action" }, make("code", {}, text)) : make("li", {}, text));
-    const next = this.all[n + 1] && make("button", { type: "button", class: "link next", onclick: () => this.open(n + 1) }, "Next step ›");
+    const next = this.listed[n + 1] && make("button", { type: "button", class: "link next", onclick: () => this.open(n + 1) }, "Next ›");
     $("chapter").replaceChildren(
       make("h2", {}, title),
       make("div", { class: "story" }, make("p", {}, introduction), make("ul", {}, ...lines.map(line))),

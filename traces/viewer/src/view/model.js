@@ -547,7 +547,7 @@ function makeLanes(trace, hiddenHosts, folded) {
   });
   const lanes = [];
   for (const [host, members] of order) {
-    members.sort((p, q) => trace.processes[p].run - trace.processes[q].run);
+    members.sort((p, q) => trace.processes[p].run - trace.processes[q].run || trace.begin[p] - trace.begin[q]);
     const own = [];
     for (const p of members) {
       const free = folded && own.find((lane) => trace.end[lane.members.at(-1)] <= trace.begin[p]);

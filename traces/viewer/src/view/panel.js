@@ -69,10 +69,14 @@ class Panel {
       ["contents", `${count(trace.size, "event")}, ${count(trace.messageTotal, "message")}, ${count(trace.spans.size, "span")}`],
     ];
     if (this.page.quiet) facts.push(["hidden", `${count(trace.backgroundTotal, "event")} of background traffic`]);
-    const timeline = trace.timeline.map(([event, took, text, answer]) => {
+    const timeline = trace.timeline.map(([event, took, text, answer], n) => {
       const parts = [make("span", {}, text), make("small", {}, took === null ? "" : duration(took))];
       const title = formatTime(trace.at[event], 1, trace);
-      const onclick = () => (answer === undefined ? this.page.follow(event) : this.page.showRequest(event, answer));
+      const onclick = () => {
+        if (answer === undefined) this.page.follow(event);
+        else this.page.showRequest(event, answer);
+        this.page.chapters.open(trace.chapters.findIndex(({ entry }) => entry === n));
+      };
       return make("li", {}, make("button", { type: "button", title, "data-goto": event, "data-answer": answer, onclick }, ...parts));
     });
     return [

@@ -36,7 +36,7 @@ fn failover() -> Scene {
     message(&mut scene, ["n2", "n3"], "member.accept", "request", &[]);
     for kind in ["appointing", "view_active"] {
         scene.after(10).step("n2", kind, |out| {
-            out.field("node", "n2").field("view", "e2/n2 {n2 n3}");
+            out.field("node", "n2").field("members", "{n2 n3}");
         });
     }
     message(&mut scene, ["n2", "n2"], "appointee.appoint", "request", &[]);
@@ -74,7 +74,7 @@ fn a_server_is_told_from_the_node_in_its_process() {
     let log = super::shivized(&trace);
     let follows_its_server = |it: &str| it.contains(" n2.1 {") && it.contains("server@n2.1");
     assert!(log.contains(" server@n2.1 {") && log.lines().any(follows_its_server), "{log}");
-    assert_eq!(merged(&trace).0.matches(r#"{"name":"server"}"#).count(), 1, "n3's only refuses");
+    assert_eq!(merged(&trace).0.matches(r#": server"}"#).count(), 1, "n3's only refuses");
     let page: Value = serde_json::from_str(&paged(&trace)).unwrap();
     let hosts: Vec<_> =
         page["processes"].as_array().unwrap().iter().map(|it| &it["host"]).collect();
@@ -142,4 +142,40 @@ fn a_request_counts_from_the_first_attempt_but_not_while_the_client_is_idle() {
         let text = String::from_utf8(text).unwrap();
         assert!(text.starts_with(begins), "{text}");
     }
+}
+
+#[test]
+fn overlapping_failed_and_delayed_requests_have_their_own_times() {
+    let mut scene = Scene::new();
+    scene.add("n1", "node", 0);
+    for (ms, kind, fields) in [
+        (0, "write", "rpc=store.write dir=request key=lost request=a.1"),
+        (100, "read", "rpc=store.read dir=request key=k call=1"),
+        (100, "read", "rpc=store.read dir=request key=k call=2"),
+        (100, "read", "rpc=store.read dir=reply key=k call=2 refused=busy"),
+        (0, "confirm", "round=1"),
+        (100, "read", "rpc=store.read dir=reply key=k call=1"),
+        (200, "write", "rpc=store.write dir=request key=late request=a.2"),
+        (1, "write", "rpc=store.write dir=reply key=late request=a.2"),
+        (0, "waited", "key=late us=200000"),
+        (0, "waited", "for=read us=90000"),
+        (0, "waited", "for=write us=80000 key=k failed=timeout"),
+    ] {
+        scene.after(ms * 1000).step("n1", kind, |out| {
+            for (name, value) in fields.split(' ').filter_map(|it| it.split_once('=')) {
+                out.field(name, value);
+            }
+        });
+    }
+    let mut text = Vec::new();
+    slowest_requests(&scene.end(&[]).load(), None, 9, &mut text).unwrap();
+    let expected = [
+        "write lost took 601 ms: no success until the trace ended",
+        "read k took 300 ms: 300 ms on n1, which asked a majority",
+        "write late took 200 ms: 199 ms finding the coordinator",
+        "read k took 100 ms: refused: busy",
+        "read (no key) took 90.0 ms: n1 waited for the answer",
+        "write k took 80.0 ms: timeout",
+    ];
+    assert_eq!(Vec::from_iter(String::from_utf8(text).unwrap().lines()), expected);
 }
