@@ -2,10 +2,12 @@
 
 use std::io::{self, BufRead};
 
+use quorate_protocol::access::{DEVICE_ROLE, Name, SystemKey, User, encode};
 use quorate_protocol::command::{CursorName, Item, Range};
+use quorate_protocol::exact;
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::lineage::{Lineage, Predecessor};
-use quorate_protocol::record::Key;
+use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Timestamp};
 use serde_json::Value as Json;
@@ -15,6 +17,9 @@ use crate::json::{put_from_json, take_bytes, take_range};
 
 /// A setting that backups of release 1.x have, and this release does not.
 const REMOVED_SETTING: &str = "client_rate";
+
+/// The name of [`DEVICE_ROLE`] in release 1.x.
+const OLD_DEVICE_ROLE: &str = "mqtt-device";
 
 /// Reads a backup.
 #[derive(Debug)]
@@ -143,7 +148,10 @@ impl<R: BufRead> BackupReader<R> {
             _ => None,
         };
         let (key, value, headers) = match old_key {
-            Some(key) => (key, take_bytes(fields, "value")?.into(), Default::default()),
+            Some(key) => {
+                let (key, value) = rename_device_role(key, take_bytes(fields, "value")?.into())?;
+                (key, value, Default::default())
+            }
             None => {
                 put_from_json(fields).and_then(|put| Some((put.key, put.value?, put.headers)))?
             }
@@ -194,6 +202,22 @@ impl<R: BufRead> BackupReader<R> {
     }
 }
 
+/// Converts a system key of release 1.x.
+fn rename_device_role(key: Key, value: Value) -> Option<(Key, Value)> {
+    let device: Name = DEVICE_ROLE.parse().ok()?;
+    let renamed = |role: Name| if role.as_str() == OLD_DEVICE_ROLE { device.clone() } else { role };
+    Some(match SystemKey::of(&key) {
+        Some(SystemKey::Role(role)) => (SystemKey::Role(renamed(role)).key(), value),
+        Some(SystemKey::User(_)) => {
+            let mut user: User = exact::decode(value.as_bytes())?;
+            user.roles = user.roles.into_iter().map(renamed).collect();
+            user.roles.sort();
+            (key, encode(&user))
+        }
+        _ => (key, value),
+    })
+}
+
 fn provenance_of(source: &Json) -> Option<Provenance> {
     let mut lineage = Lineage::default();
     for pair in source["predecessors"].as_array()? {
@@ -217,4 +241,28 @@ fn settings_of(fields: &Json) -> Option<Settings> {
         settings.revoke(serial.as_str()?.parse().ok()?).ok()?;
     }
     Some(Settings { version: 1, ..settings })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_of_release_1_stays_a_device() {
+        let user = |roles: [&str; 2]| {
+            encode(&User { roles: roles.map(|it| it.parse().unwrap()).into(), ..User::default() })
+        };
+        let read = |path: &str, value: Value| {
+            let line = serde_json::json!({ "system": path, "value": str::from_utf8(value.as_bytes()).unwrap() });
+            BackupReader::new(io::empty()).saved_key(&line).unwrap().item
+        };
+        assert_eq!(
+            read("user/lamp", user(["mqtt-device", "night"])).value,
+            user(["night", DEVICE_ROLE])
+        );
+        assert_eq!(
+            read("role/mqtt-device", Value::default()).key,
+            Key::system(&["role/", DEVICE_ROLE])
+        );
+    }
 }

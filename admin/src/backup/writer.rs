@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::{AsOf, Provenance, Ttls};
-use crate::json::{RangeFields, item_json, to_json};
+use crate::json::{ItemJson, RangeFields, to_json};
 
 /// The format that this release writes.
 const FORMAT: u32 = 2;
@@ -28,6 +28,7 @@ pub struct BackupWriter {
     lines: Vec<u8>,
     keys: u64,
     expiring: u64,
+    /// The checksum of the lines that were taken.
     checksum: u32,
     pub(super) ttls: Ttls,
     /// The ranges that a partial backup lacks.
@@ -54,8 +55,8 @@ struct SourceJson {
 }
 
 #[derive(Serialize)]
-struct SystemLine {
-    system: Json,
+struct SystemLine<'a> {
+    system: ItemJson<'a>,
 }
 
 #[derive(Serialize)]
@@ -106,15 +107,15 @@ impl BackupWriter {
     pub fn system(&mut self, items: &[Item]) {
         for item in items {
             if let Some(system) = self.fields(item) {
-                self.line(&to_json(SystemLine { system }));
+                self.line(&SystemLine { system });
             }
         }
     }
 
-    fn fields(&self, item: &Item) -> Option<Json> {
-        let mut fields = item_json(item, Some(&item.value));
+    fn fields<'a>(&self, item: &'a Item) -> Option<ItemJson<'a>> {
+        let mut fields = ItemJson::new(item, Some(&item.value));
         if item.lease != LeaseId::NONE {
-            fields["ttl_ms"] = item.ttl.as_ref().or(self.ttls.get(&item.lease))?.0.into();
+            fields.ttl_ms = Some(item.ttl.as_ref().or(self.ttls.get(&item.lease))?.0);
         }
         Some(fields)
     }
@@ -128,11 +129,13 @@ impl BackupWriter {
 
     /// Writes the last line.
     pub fn end(&mut self) {
-        self.line(&to_json(LastLine { keys: self.keys, crc32c: format!("{:08x}", self.checksum) }));
+        let checksum = crc32c::crc32c_append(self.checksum, &self.lines);
+        self.line(&to_json(LastLine { keys: self.keys, crc32c: format!("{checksum:08x}") }));
     }
 
     /// Returns the lines written since the last call.
     pub fn take_lines(&mut self) -> Vec<u8> {
+        self.checksum = crc32c::crc32c_append(self.checksum, &self.lines);
         std::mem::take(&mut self.lines)
     }
 
@@ -148,9 +151,8 @@ impl BackupWriter {
         self.expiring
     }
 
-    fn line(&mut self, fields: &Json) {
-        let line = format!("{fields}\n");
-        self.checksum = crc32c::crc32c_append(self.checksum, line.as_bytes());
-        self.lines.extend(line.into_bytes());
+    fn line(&mut self, fields: &impl Serialize) {
+        serde_json::to_writer(&mut self.lines, fields).expect("a backup is plain data");
+        self.lines.push(b'\n');
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::Identity;
 use quorate_protocol::rpc::registry::{
@@ -45,18 +46,36 @@ impl Servers {
 
     /// Asks the last known leader, and then all servers at once. A request may therefore arrive twice.
     async fn ask(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
-        let leader = self.leader().clone();
-        if let Some(leader) = leader {
-            // Wait the full timeout only if the last known leader is the only configured server. The leader can be
-            // outside the configured list if the cluster has grown.
-            let is_only = self.given.iter().all(|given| given.address() == leader.address());
-            let call_timeout = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
-            match leader.call(request.clone(), call_timeout).await {
-                Ok(answer) if !answer.is_not_leading() => return Ok(answer),
-                Err(error) if is_only => return Err(error),
-                _ => *self.leader() = None,
-            }
+        let Some(leader) = self.leader().clone() else { return self.ask_all(request).await };
+        // A silent coordinator's machine may have been the registry's leader too.
+        let is_vote = matches!(request, RegistryRequest::ReportCoordinator { .. });
+        let head_start = if is_vote { Duration::ZERO } else { ATTEMPT_TIMEOUT };
+        let is_only = self.given.iter().all(|given| given.address() == leader.address());
+        // The call always runs to its end, because only a timeout makes the link replace a dead connection.
+        let call = tokio::spawn(leader.call(request.clone(), TIMEOUT));
+        let mut first = call
+            .map(|outcome| match outcome.ok()? {
+                Ok(answer) if !answer.is_not_leading() => Some(Ok(answer)),
+                Err(error) if is_only => Some(Err(error)),
+                _ => None,
+            })
+            .fuse();
+        tokio::select! {
+            outcome = &mut first => if let Some(outcome) = outcome { return outcome },
+            () = tokio::time::sleep(head_start), if !is_only => {}
         }
+        *self.leader() = None;
+        // A distant leader may still answer.
+        tokio::select! {
+            Some(outcome) = first => {
+                self.leader().get_or_insert(leader);
+                outcome
+            }
+            outcome = self.ask_all(request) => outcome,
+        }
+    }
+
+    async fn ask_all(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
         let link = |address: &str| link(address, &self.cluster);
         match ask_leader(self.given.iter().cloned(), link, request, TIMEOUT).await {
             Ok((leader, answer)) => {

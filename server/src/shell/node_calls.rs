@@ -1,20 +1,24 @@
 //! Calls to nodes: surveys, appointments, announcements.
 //!
 //! Each call runs in its own task with a deadline, and its result comes back as an event, so a slow node never blocks
-//! the core. Each call has its own connection, because these calls are rare: they happen only with elections and new
-//! views. The connection checks the node's disk id from the directory. If a process with a different disk id responds,
+//! the core. The calls of one election share a connection, because connecting takes up to three times as long as a
+//! call. The connection checks the node's disk id from the directory. If a process with a different disk id responds,
 //! the only conclusion is that the expected node is gone.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{
     Announcement, AppointeeClient, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
+use quorate_protocol::view::Directory;
+use quorate_transport::dial::link::ELECTION_IDLE_MAX;
 use quorate_transport::dial::stub::{
     Context, RpcError, Stub, time_left, unwrap_error, within, wrap_error,
 };
-use quorate_transport::sync::essential;
+use quorate_transport::sync::{Mutex, essential};
 use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service};
 use tokio::sync::mpsc;
 
@@ -24,15 +28,36 @@ use crate::member;
 /// The disk id that must respond, and its address.
 pub(crate) type NodeAddress = (DiskId, String);
 
+type NodeLink = Link<AppointeeRequest, AppointeeResponse>;
+
+/// Each link with the time of its last use. A link whose call fails is removed, because it backs off, which would delay an
+/// election after its node restarts.
+type Links = Arc<Mutex<BTreeMap<NodeAddress, (NodeLink, Instant)>>>;
+
 /// Calls nodes.
 pub(crate) struct NodeCalls {
-    pub(crate) cluster: KnownCluster,
+    cluster: KnownCluster,
+    links: Links,
     /// The results of calls. Their number is bounded by the calls in flight: a survey or two, and an announcement to
     /// every node.
-    pub(crate) answers: mpsc::UnboundedSender<member::Event>,
+    answers: mpsc::UnboundedSender<member::Event>,
 }
 
 impl NodeCalls {
+    pub(crate) fn new(
+        cluster: KnownCluster,
+        answers: mpsc::UnboundedSender<member::Event>,
+    ) -> Self {
+        Self { cluster, links: Links::default(), answers }
+    }
+
+    /// Connects to these nodes, ahead of a survey.
+    pub(crate) fn open(&self, nodes: &Directory) {
+        for known in nodes.values() {
+            self.link(&(known.disk_id, known.address.clone())).open();
+        }
+    }
+
     /// Asks a node for its identity.
     pub(crate) fn survey(&self, id: SurveyId, node: NodeId, place: NodeAddress, timeout: Duration) {
         let node_client = self.client(place);
@@ -72,8 +97,18 @@ impl NodeCalls {
         tokio::spawn(async move { node.announce(within(timeout), announcement).await });
     }
 
-    fn client(&self, (disk_id, address): NodeAddress) -> AppointeeClient<Retrying> {
-        Retrying(Link::to_disk(disk_id, address, Service::Appoint, self.cluster.clone())).into()
+    fn client(&self, place: NodeAddress) -> AppointeeClient<Retrying> {
+        Retrying { link: self.link(&place), place, links: self.links.clone() }.into()
+    }
+
+    fn link(&self, place: &NodeAddress) -> NodeLink {
+        let mut links = self.links.lock();
+        let now = Instant::now();
+        links.retain(|_, (_, used_at)| now < *used_at + ELECTION_IDLE_MAX);
+        let new = || Link::to_disk(place.0, &place.1, Service::Appoint, self.cluster.clone());
+        let link = links.remove(place).map_or_else(new, |(link, _)| link);
+        links.insert(place.clone(), (link.clone(), now));
+        link
     }
 
     /// Runs a call in its own task, and passes its result to the core.
@@ -90,7 +125,11 @@ impl NodeCalls {
 /// breaks, the call is tried once more on a new connection, because the node may still be running. If the node has not
 /// registered yet, the call is retried until the deadline, because an appointment can arrive before the response to the
 /// node's registration.
-struct Retrying(Link<AppointeeRequest, AppointeeResponse>);
+struct Retrying {
+    link: NodeLink,
+    place: NodeAddress,
+    links: Links,
+}
 
 impl Stub for Retrying {
     type Req = AppointeeRequest;
@@ -100,11 +139,15 @@ impl Stub for Retrying {
         let mut broke = false;
         loop {
             let left = time_left(&context);
-            match Link::call(&self.0, request.clone(), left).await {
+            match Link::call(&self.link, request.clone(), left).await {
                 Err(CallError::Lost { .. }) if !broke => broke = true,
                 // The link waits before it reconnects.
                 Err(CallError::NotSent(ConnectError::NotRegistered { .. })) if !left.is_zero() => {}
-                outcome => return outcome.map_err(wrap_error),
+                Err(error) => {
+                    self.links.lock().remove(&self.place);
+                    return Err(wrap_error(error));
+                }
+                Ok(response) => return Ok(response),
             }
         }
     }
@@ -148,7 +191,7 @@ mod tests {
 
     fn nodes() -> (NodeCalls, mpsc::UnboundedReceiver<member::Event>) {
         let (answers, heard) = mpsc::unbounded_channel();
-        (NodeCalls { cluster: KnownCluster::new(ClusterId(1)), answers }, heard)
+        (NodeCalls::new(KnownCluster::new(ClusterId(1)), answers), heard)
     }
 
     async fn answer(heard: &mut mpsc::UnboundedReceiver<member::Event>) -> Result<Survey, Silence> {
@@ -194,7 +237,8 @@ mod tests {
             };
             serve_channel(connection, inbox).await
         };
-        // The connection ends with its call.
+        // The connection ends with its last user.
+        drop(nodes);
         let (answer, served) = tokio::join!(answer(&mut heard), serving);
         assert_eq!(answer.unwrap().disk_id, DiskId(1));
         served.unwrap();

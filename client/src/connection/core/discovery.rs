@@ -5,6 +5,9 @@
 //! response with the newest epoch determines the *target*, the node that receives requests for the coordinator. A stale
 //! response is harmless: a node that is not the coordinator refuses the request, which is then sent elsewhere.
 //!
+//! A round ends with its last response, which a vanished machine delays until the timeout. A newer epoch therefore counts
+//! at once, and while requests wait, those who have responded are asked again.
+//!
 //! The first round that gets a response fixes the cluster id. From then on, responses from other clusters are ignored,
 //! unless a successor answers at a given address, and our own cluster answers at none.
 //!
@@ -62,6 +65,8 @@ pub(super) struct Discovery {
     answered_at: Option<Moment>,
     /// The failures of the last round, if no process answered in it.
     silence: Option<BTreeMap<Address, Failure>>,
+    /// The address that the last round waited for, and for how much longer than for the first response.
+    pub(super) slowest: Option<(Address, Millis)>,
     round: Option<DiscoveryRound>,
     rounds_begun: u64,
     is_wanted: bool,
@@ -82,6 +87,8 @@ struct DiscoveryRound {
     answers: BTreeMap<Address, FindAnswer>,
     failures: BTreeMap<Address, Failure>,
     fastest: Option<Millis>,
+    /// When the last queries were sent.
+    asked_at: Moment,
 }
 
 impl Discovery {
@@ -103,6 +110,7 @@ impl Discovery {
             nodes: BTreeMap::new(),
             answered_at: None,
             silence: None,
+            slowest: None,
             round: None,
             rounds_begun: 0,
             is_wanted: true,
@@ -164,9 +172,10 @@ impl Discovery {
         self.asks_everyone = true;
     }
 
-    /// Requests a round that skips the target, after a call to the target was slow. A round ends only with its last
-    /// response, so querying a dead target would delay the discovery of its successor.
-    pub(super) fn ask_all_but_target(&mut self) {
+    /// Requests a round that skips the target, after a call to the target was slow. Querying a dead target would
+    /// delay the end of the round.
+    pub(super) fn ask_all_but_target(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        self.ask_again(now, effects);
         self.ask_everyone();
         self.skips_target = true;
     }
@@ -245,7 +254,27 @@ impl Discovery {
             answers: BTreeMap::new(),
             failures: BTreeMap::new(),
             fastest: None,
+            asked_at: now,
         });
+    }
+
+    /// Repeats the answered queries of an unfinished round. This at most doubles the time of the round.
+    fn ask_again(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        let Some(round) = &mut self.round else { return };
+        if now < round.asked_at + ROUND_INTERVAL || now >= round.began + self.ask_timeout {
+            return;
+        }
+        round.asked_at = now;
+        for (address, found) in &round.answers {
+            if round.unanswered.insert(address.clone()) {
+                let deadline = now + self.ask_timeout;
+                effects.push(Effect::Find {
+                    to: address.clone(),
+                    is_node: found.is_node,
+                    deadline,
+                });
+            }
+        }
     }
 
     pub(super) fn record(
@@ -256,6 +285,7 @@ impl Discovery {
     ) {
         let round = self.round.as_mut().expect("each answer is of the current round");
         assert!(round.unanswered.remove(&address), "each process answers once");
+        self.slowest = round.fastest.map(|it| (address.clone(), now.since(round.began + it)));
         match found {
             Ok(mut found) => {
                 if found.is_node && self.given.contains(&address) {
@@ -267,8 +297,18 @@ impl Discovery {
                     *at = address.to_string();
                 }
                 round.fastest.get_or_insert(now.since(round.began));
+                let is_newer = Some(found.cluster) == self.cluster && found.info.epoch > self.epoch;
+                let news = (is_newer && !is_observer(&found)).then(|| found.info.clone());
                 round.answers.insert(address, found);
+                if let Some(info) = news.filter(|it| self.target.is_some() && !it.nodes.is_empty())
+                {
+                    self.nodes
+                        .extend(info.nodes.iter().map(|(node, at)| (*node, at.as_str().into())));
+                    self.learn_coordinator(info);
+                }
             }
+            // The first answer still counts if a repeated query fails.
+            Err(_) if round.answers.contains_key(&address) => {}
             Err(failure) => {
                 if matches!(failure, Failure::NotNode(_)) {
                     self.given_nodes.remove(&address);
@@ -394,6 +434,10 @@ impl Discovery {
             self.nodes = nodes;
         }
         self.answered_at = Some(now);
+        self.learn_coordinator(best);
+    }
+
+    fn learn_coordinator(&mut self, best: CoordinatorInfo) {
         // An older epoch is probably a stale answer, so it replaces only a target that is in doubt.
         if best.epoch < self.epoch && !self.is_doubted && self.target.is_some() {
             return;

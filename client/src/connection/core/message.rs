@@ -6,7 +6,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Refused};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Refused, Timing};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -73,7 +73,7 @@ pub enum Route {
 /// The result of a successful request.
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    Applied(Applied),
+    Applied(Applied, Timing),
     Token(Token),
     Read(QueryResult),
     Response(KvResponse),

@@ -158,6 +158,12 @@ impl Core {
         self.shared.discovery.nodes()
     }
 
+    /// Returns the address that the last discovery waited for, and for how much longer than for the first response.
+    #[must_use]
+    pub fn slowest_address(&self) -> Option<(Address, Millis)> {
+        self.shared.discovery.slowest.clone()
+    }
+
     /// Whether all given addresses are known to be those of nodes or observers.
     #[must_use]
     pub fn has_only_nodes(&self) -> bool {
@@ -218,7 +224,7 @@ impl Core {
                 if now >= attempt.sent_at + CHECK_INTERVAL {
                     slow.insert(&attempt.address);
                     if waiting.follows.is_some() {
-                        self.shared.discovery.ask_all_but_target();
+                        self.shared.discovery.ask_all_but_target(now, effects);
                     }
                 }
             }

@@ -191,7 +191,7 @@ impl ChangeTask {
         let is_own_token = self.delivery == Delivery::NewToken;
         let unknown = |why: String| Err(Error::Unknown { token: token.into(), why });
         let outcome = match reply {
-            Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
+            Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer, timing }))) => {
                 cx.shared.note_answer(entry_id, &answer);
                 match answer {
                     // A shard command may hold locks itself, so it must not wait for other locks.
@@ -204,7 +204,7 @@ impl ChangeTask {
                     }
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
                     answer if fits(&self.command, &answer) => {
-                        Ok(Outcome::Applied((entry_id, answer, by)))
+                        Ok(Outcome::Applied((entry_id, answer, by), timing))
                     }
                     _ => unknown(MISMATCH.to_owned()),
                 }

@@ -293,13 +293,35 @@ fn the_token_after_an_expired_one_starts_from_a_newer_index() {
     );
 }
 
-/// A round ends only with its last response, so querying a powered-off coordinator would delay the discovery of its
-/// successor.
 #[test]
 fn the_round_for_a_slow_call_does_not_wait_for_the_same_node() {
     let (mut shell, delivery) = Shell::connected();
     shell.begin(write(delivery));
     shell.run_timer();
+    assert_eq!(shell.asked(), ["a:1", "b:2"]);
+}
+
+#[test]
+fn a_new_coordinator_is_found_while_a_vanished_machine_keeps_the_round_open() {
+    let (mut shell, delivery) = Shell::connected();
+    shell.begin(write(delivery));
+    shell.run_timer();
+    shell.found("b:2", Ok(machine(1, &["a:2", "b:2"])));
+    shell.run_timer();
+    assert_eq!(shell.asked(), ["b:2"]);
+    let mut newer = machine(1, &["a:2", "b:2"]);
+    newer.info.coordinator = newer.info.nodes.last().cloned();
+    newer.info.epoch = Epoch(2);
+    shell.found("b:2", Ok(newer));
+    assert_eq!(shell.call().unwrap().1, "b:2");
+}
+
+#[test]
+fn a_caller_that_gives_up_early_starts_a_round() {
+    let (mut shell, delivery) = Shell::connected();
+    shell.begin(write(delivery));
+    shell.now = shell.now + Millis(50);
+    shell.step(Event::Cancel(RequestId(2)));
     assert_eq!(shell.asked(), ["a:1", "b:2"]);
 }
 
@@ -318,7 +340,11 @@ fn a_locked_key_is_not_tried_again_just_before_the_deadline() {
             assert!(shell.now + context::TIME_MIN <= deadline);
             let answer = Answer::Failed(CommandError::Locked);
             let entry_id = EntryId::ZERO;
-            shell.answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }));
+            shell.answer(KvResponse::Change(ChangeReply::Applied {
+                entry_id,
+                answer,
+                timing: Default::default(),
+            }));
         }
         let Some(Err(error)) = shell.outcome() else { panic!("{:?}", shell.outcome()) };
         assert_eq!(*error, Error::unavailable(CommandError::Locked.to_string()));

@@ -65,7 +65,13 @@ impl ToCoordinator {
     pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> Option<Reply> {
         let is_in_flight = !cx.waiting.attempts.is_empty();
         let reply = match input {
-            Input::Cancel => Some(self.give_up(cx)),
+            Input::Cancel => {
+                // The calls of an impatient caller never last long enough to count as slow.
+                if is_in_flight {
+                    cx.shared.discovery.ask_all_but_target(cx.now, cx.effects);
+                }
+                Some(self.give_up(cx))
+            }
             Input::Answered(_, Ok(response)) => {
                 // Even if this copy of the message was refused, the other copies might still be executed.
                 self.abandon_calls(cx);

@@ -242,9 +242,7 @@ impl Greeted<'_> {
             sending.await.map_err(|_| ConnectError::timed_out(address, after_ms))??;
         }
         let mut connection = ClientConnection::new(self.socket, self.peer);
-        if let Some(trace) = &mut connection.trace {
-            trace.dialed(address);
-        }
+        connection.tracing.dialed = Some(address.into());
         Ok(connection)
     }
 }

@@ -23,6 +23,7 @@
 //! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
 //! call. `docs/internals/performance-design.md` has the figures.
 
+mod error;
 mod in_flight;
 
 use std::collections::BTreeMap;
@@ -48,6 +49,7 @@ use crate::wire::connection::ClientConnection;
 use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::hello::Hello;
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+pub use error::CallError;
 use in_flight::InFlight;
 use quorate_protocol::ids::DiskId;
 
@@ -65,60 +67,11 @@ pub const REDIAL_MS_MAX: u64 = 500;
 /// server restarts with an empty disk, the leader must reach it before it creates a new cluster.
 pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
 
+/// An election does not rely on a connection that has been idle for longer, because a firewall may have dropped it.
+pub const ELECTION_IDLE_MAX: Duration = Duration::from_secs(1);
+
 /// The longest timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_millis(DEADLINE_MS_MAX as u64);
-
-/// The reason why a call failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
-    /// The request was not sent, because there was no connection, or the peer had stopped reading requests.
-    #[error(transparent)]
-    NotSent(ConnectError),
-    /// A process responded and refused the connection. The request was not sent. Retries fail until an operator
-    /// intervenes.
-    #[error(transparent)]
-    Rejected(ConnectError),
-    /// The request cannot be encoded. It was not sent.
-    #[error("the request cannot be sent: {0}")]
-    Unsendable(FrameError),
-    /// There was no answer in time. The request may have been executed.
-    #[error(
-        "no response from {address} within {after_ms} ms; the request may or may not have been \
-         applied"
-    )]
-    TimedOut {
-        /// The address of the process.
-        address: String,
-        /// The timeout.
-        after_ms: u64,
-    },
-    /// The connection broke, or the peer gave up. The request may have been executed.
-    #[error("{address} did not respond ({why}); the request may or may not have been applied")]
-    Lost {
-        /// The address of the process.
-        address: String,
-        /// A description of the failure.
-        why: String,
-    },
-}
-
-impl CallError {
-    pub(crate) fn lost(address: &str, why: impl Into<String>) -> Self {
-        Self::Lost { address: address.to_owned(), why: why.into() }
-    }
-
-    /// Whether the request was certainly not sent.
-    #[must_use]
-    pub fn is_undelivered(&self) -> bool {
-        matches!(self, Self::NotSent(_) | Self::Rejected(_) | Self::Unsendable(_))
-    }
-}
-
-impl From<ConnectError> for CallError {
-    fn from(error: ConnectError) -> Self {
-        if error.is_rejection() { Self::Rejected(error) } else { Self::NotSent(error) }
-    }
-}
 
 /// Opens the connections of a link, for callers that have several routes to a process.
 pub type Dialer<Req, Resp> = Box<
@@ -157,6 +110,8 @@ struct State<Req, Resp> {
     is_usable: bool,
     /// If set, the next call uses a new connection: see [`Link::reconnect`].
     wants_new_connection: bool,
+    /// If set, the link dials even without a call: see [`Link::open`].
+    is_opening: bool,
     /// The id of the first call that was queued after the last response on this connection.
     first_unheard: u64,
     /// The number of times that a further part of a long response has arrived.
@@ -235,6 +190,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             failed: None,
             is_usable: false,
             wants_new_connection: false,
+            is_opening: false,
             first_unheard: 0,
             parts_received: 0,
             abandoned: AbandonedConnections::default(),
@@ -254,6 +210,16 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
     #[must_use]
     pub fn abandoned_connections(&self) -> AbandonedConnections {
         self.shared.state().abandoned
+    }
+
+    /// Connects now, so that a later call need not wait for it. Does nothing after a failed dial, because another failure
+    /// would lengthen the backoff.
+    pub fn open(&self) {
+        let mut state = self.shared.state();
+        if !state.is_usable && state.failed.is_none() {
+            state.is_opening = true;
+            self.shared.wake_task(state);
+        }
     }
 
     /// Sends later calls over a new connection. Calls in flight still get their answers on the old one.
@@ -351,18 +317,22 @@ impl<Req, Resp> Shared<Req, Resp> {
 impl<Req: Message, Resp: Message> Shared<Req, Resp> {
     fn enqueue(self: &Arc<Self>, call: QueuedCall<Req, Resp>) -> WaitingCall<'_, Req, Resp> {
         let mut state = self.state();
-        if state.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            state.task = Some(tokio::spawn(run(Arc::downgrade(self))));
-        }
         let id = state.next_id;
         state.next_id += 1;
         state.queue.insert(id, call);
+        self.wake_task(state);
+        WaitingCall { shared: self, id }
+    }
+
+    fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, State<Req, Resp>>) {
+        if state.task.as_ref().is_none_or(JoinHandle::is_finished) {
+            state.task = Some(tokio::spawn(run(Arc::downgrade(self))));
+        }
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
-        WaitingCall { shared: self, id }
     }
 
     /// Dials the peer. If the dial fails, the calls that waited for it fail too.
@@ -370,6 +340,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
         let next_id = self.state().next_id;
         let dialed = (self.dialer)().await;
         let mut state = self.state();
+        state.is_opening = false;
         match dialed {
             Ok(connection) => {
                 state.failed = None;
@@ -477,14 +448,14 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     }
 }
 
-/// Returns `Ready` when a call is queued, or `Ready(None)` when all clones of the link and all calls have been dropped.
+/// Returns `Ready` when the link must dial, or `Ready(None)` when all clones of the link and all calls have been dropped.
 fn poll_queue<Req, Resp>(
     link: &Weak<Shared<Req, Resp>>,
     cx: &Context<'_>,
 ) -> Poll<Option<Arc<Shared<Req, Resp>>>> {
     let Some(shared) = link.upgrade() else { return Poll::Ready(None) };
     let mut state = shared.state();
-    if state.queue.is_empty() {
+    if state.queue.is_empty() && !state.is_opening {
         state.waker = Some(cx.waker().clone());
         return Poll::Pending;
     }

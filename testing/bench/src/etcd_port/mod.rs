@@ -4,12 +4,13 @@
 //! speed of a virtual machine varies. Connections are distributed over the three endpoints round-robin.
 //!
 //! * `cluster`: a program and its cluster; `watches`: many watches on it.
-//! * `turns`: the rows that are measured in turns; `idle`: the row with idle watches.
+//! * `turns`: the rows that are measured in turns; `kubernetes`: the load of one of them; `idle`: the row with idle watches.
 //! * `floor`, `large`, `disks`: the rows with an empty service, with many keys, and with slow disks.
 //! * `table`: the figures, and their ratios.
 
 mod cluster;
 mod watches;
+mod kubernetes;
 mod turns;
 mod idle;
 pub(crate) mod floor;

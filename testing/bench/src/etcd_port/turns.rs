@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, ENDPOINTS, Program, TIMEOUT};
+use super::kubernetes;
 use super::table::Table;
 use super::watches::{WatchTarget, Watches};
 use crate::data::Rng;
@@ -33,6 +34,7 @@ enum Kind {
     Events,
     /// The time from a put at one follower to its event at the other.
     OneEvent,
+    Kubernetes,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +60,7 @@ impl Row {
         Self { name: "put-1", kind: Kind::One(Action::Write) },
         Self { name: "put-64", kind: Kind::Many(Action::Write, 64, 1) },
         Self { name: "put-1000", kind: Kind::Many(Action::Write, 100, 10) },
+        Self { name: "kubernetes", kind: Kind::Kubernetes },
     ];
 }
 
@@ -100,6 +103,13 @@ async fn turn(cluster: &mut Cluster, kind: Kind, plan: Plan) -> Result<Figures> 
         Kind::One(action) => latency(cluster, action, plan.times).await,
         Kind::Events => events(cluster, plan).await,
         Kind::OneEvent => one_event(cluster, plan.times).await,
+        Kind::Kubernetes => {
+            let cpu = cluster.processes.cpu();
+            let (updates, took) = kubernetes::run(cluster, plan.times.window).await?;
+            let us = us_each(cluster.processes.cpu().saturating_sub(cpu), updates as f64);
+            let per_second = updates as f64 / took.as_secs_f64();
+            Ok(vec![("processor us per update", us), ("updates/s", per_second)])
+        }
     }
 }
 

@@ -127,3 +127,19 @@ async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
     assert_eq!(download.await.unwrap(), Ok(body));
     assert_eq!(link.abandoned_connections().dead, 0);
 }
+
+#[tokio::test]
+async fn an_opened_link_connects_before_its_first_call() {
+    let cluster = KnownCluster::default();
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_SERVER, cluster.clone()).await.unwrap();
+    let link = Link::new(listener.local_address().unwrap().to_string(), Service::Registry, cluster);
+    link.open();
+    let timeout = Duration::from_secs(20);
+    let accepted = tokio::time::timeout(timeout, listener.accept()).await.unwrap().unwrap();
+    drop(listener);
+    tokio::spawn(serve_channel(accepted.into_connection(), |_: RegistryRequest, responder| {
+        responder.send(RegistryResponse::Nodes(Directory::default()));
+    }));
+    RegistryClient::from(link).nodes(within(timeout)).await.unwrap();
+}
