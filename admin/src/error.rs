@@ -86,19 +86,23 @@ impl From<NoServer> for ErrorKind {
 }
 
 impl AdminError {
-    pub(crate) fn invalid(why: impl Display) -> Self {
+    #[must_use]
+    pub fn invalid(why: impl Display) -> Self {
         ErrorKind::Invalid(why.to_string()).into()
     }
 
-    pub(crate) fn refused(why: impl Display) -> Self {
+    #[must_use]
+    pub fn refused(why: impl Display) -> Self {
         ErrorKind::Refused(why.to_string()).into()
     }
 
-    pub(crate) fn unavailable(why: impl Display) -> Self {
+    #[must_use]
+    pub fn unavailable(why: impl Display) -> Self {
         ErrorKind::Unavailable(why.to_string()).into()
     }
 
-    pub(crate) fn hint(mut self, hint: impl Display) -> Self {
+    #[must_use]
+    pub fn hint(mut self, hint: impl Display) -> Self {
         self.hints.push(hint.to_string());
         self
     }

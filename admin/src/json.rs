@@ -1,18 +1,17 @@
 //! JSON helpers shared by backups, the command line and the dashboard.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::command::{Item, Put, Range};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::{Key, Value};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value as Json;
 
 /// Converts a value to JSON with its fields sorted by name, so their order in a struct does not matter. All JSON output
-/// passes through this function.
+/// passes through this function, except the keys of a backup.
 ///
 /// # Panics
 ///
@@ -24,18 +23,23 @@ pub fn to_json(value: impl Serialize) -> Json {
 
 /// A JSON field that holds bytes, for use with `#[serde(flatten)]`. If the bytes are not UTF-8, they are encoded as
 /// Base64 and the field is called `NAME_base64`.
-#[derive(Clone, Debug, Serialize)]
-#[serde(transparent)]
-pub struct BytesField<'a>(BTreeMap<Cow<'static, str>, Cow<'a, str>>);
+#[derive(Clone, Debug)]
+pub struct BytesField<'a>(Cow<'static, str>, Cow<'a, str>);
 
 impl<'a> BytesField<'a> {
     /// Creates a field called `name` that holds `bytes`.
     #[must_use]
     pub fn new(name: &'static str, bytes: &'a [u8]) -> Self {
-        Self(BTreeMap::from([match std::str::from_utf8(bytes) {
-            Ok(text) => (name.into(), text.into()),
-            Err(_) => (format!("{name}_base64").into(), BASE64.encode(bytes).into()),
-        }]))
+        match std::str::from_utf8(bytes) {
+            Ok(text) => Self(name.into(), text.into()),
+            Err(_) => Self([name, "_base64"].concat().into(), BASE64.encode(bytes).into()),
+        }
+    }
+}
+
+impl Serialize for BytesField<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([(&self.0, &self.1)])
     }
 }
 
@@ -87,35 +91,43 @@ pub(crate) const ITEM_FIELDS: [&str; 8] = [
     "lease",
 ];
 
+/// The fields are in the order that [`to_json`] would give them.
 #[derive(Serialize)]
-struct ItemJson<'a> {
-    #[serde(flatten)]
-    key: BytesField<'a>,
-    #[serde(flatten)]
-    value: Option<BytesField<'a>>,
-    revision: u64,
+pub(crate) struct ItemJson<'a> {
     created: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
+    revision: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ttl_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
+    #[serde(flatten)]
+    value: Option<BytesField<'a>>,
+}
+
+impl<'a> ItemJson<'a> {
+    pub(crate) fn new(item: &'a Item, value: Option<&'a Value>) -> Self {
+        let has_headers = value.is_some() && !item.headers.is_empty();
+        Self {
+            key: BytesField::new("key", item.key.as_bytes()),
+            value: value.map(|value| BytesField::new("value", value.as_bytes())),
+            revision: item.modified.0,
+            created: item.created.0,
+            headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
+            lease: (item.lease != LeaseId::NONE && item.ttl.is_none())
+                .then(|| item.lease.to_string()),
+            ttl_ms: item.ttl.map(|ttl| ttl.0),
+        }
+    }
 }
 
 /// Converts a key, and optionally its value, to the JSON format of backups and the command line.
 #[must_use]
 pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
-    let has_headers = value.is_some() && !item.headers.is_empty();
-    to_json(ItemJson {
-        key: BytesField::new("key", item.key.as_bytes()),
-        value: value.map(|value| BytesField::new("value", value.as_bytes())),
-        revision: item.modified.0,
-        created: item.created.0,
-        headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
-        lease: (item.lease != LeaseId::NONE && item.ttl.is_none()).then(|| item.lease.to_string()),
-        ttl_ms: item.ttl.map(|ttl| ttl.0),
-    })
+    to_json(ItemJson::new(item, value))
 }
 
 /// Converts the output of [`item_json`] to a write that restores the key, without a lease. Returns `None` if the fields

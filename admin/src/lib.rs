@@ -11,6 +11,7 @@
 //! * [`certificates`]: the certificate authority of a cluster.
 //! * [`backup`]: defines the backup format and takes backups.
 //! * [`import`]: writes a backup to a cluster.
+//! * [`recording`]: fetches a trace from running machines.
 //! * [`shards`]: runs a step on each shard.
 //! * [`json`]: the shared parts of JSON output.
 //! * `error`, `progress`: the errors and progress reports of these procedures.
@@ -28,6 +29,7 @@ mod usage;
 pub mod certificates;
 pub mod backup;
 pub mod import;
+pub mod recording;
 pub mod shards;
 pub mod json;
 mod error;

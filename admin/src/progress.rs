@@ -5,6 +5,6 @@ pub trait Progress: Sync {
     /// Reports a finished step or a notice for the operator. `text` is one human-readable sentence.
     fn message(&self, text: &str);
 
-    /// Reports that an import has written `done` of `all` keys.
-    fn keys_written(&self, _done: u64, _all: u64) {}
+    /// Reports the progress of a long step. `what` names the things that are counted.
+    fn count(&self, _done: u64, _all: u64, _what: &str) {}
 }

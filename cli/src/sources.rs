@@ -21,6 +21,7 @@ use quorate_node::shell::offline::{self, DataFiles, LocalFiles, SavedState};
 use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::lineage::SavedPosition;
 use quorate_protocol::rpc::recovery::{FileList, MachineSurvey, StateSummary};
+use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::size;
 use quorate_store::Store;
 use quorate_transport::dial::keeper::{KeeperClient, keeper_at};
@@ -224,8 +225,9 @@ impl DataFiles for RemoteFiles {
     }
 }
 
-/// Reads a whole backup as the state of a cluster. Of several shards, it keeps only the users and the settings.
-pub(crate) fn read_backup(name: &str) -> Result<SavedState, Failure> {
+/// Reads a whole backup as the state of a cluster. Of several shards, it keeps only the users and the settings. Also
+/// returns when the backup was made.
+pub(crate) fn read_backup(name: &str) -> Result<(SavedState, Option<Timestamp>), Failure> {
     let (opened, file) = open(Path::new(name))?;
     let mut reader = BackupReader::new(BufReader::new(&opened));
     io::Seek::rewind(&mut &opened).map_err(Failure::cannot("read the backup"))?;
@@ -259,8 +261,9 @@ pub(crate) fn read_backup(name: &str) -> Result<SavedState, Failure> {
              shards afterwards, and run `quorate import {shown}`."
         ));
     }
-    if reader.provenance().time.0 > 0 {
-        print_message(&format!("{shown} was made at {}", time::local(reader.provenance().time)));
+    let saved_at = Some(reader.provenance().time).filter(|it| it.0 > 0);
+    if let Some(at) = saved_at {
+        print_message(&format!("{shown} was made at {}", time::local(at)));
     }
     let revision = reader.as_of().highest();
     let end = SavedPosition {
@@ -275,5 +278,5 @@ pub(crate) fn read_backup(name: &str) -> Result<SavedState, Failure> {
         last_write: None,
         ..store.summary(end.cluster)
     };
-    Ok(SavedState { store, summary, settings: reader.settings(), damage: None })
+    Ok((SavedState { store, summary, settings: reader.settings(), damage: None }, saved_at))
 }

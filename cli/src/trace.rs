@@ -1,9 +1,12 @@
-//! `quorate trace`: shows recorded traces.
+//! `quorate trace`: records and shows traces.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
+use futures::future::{FusedFuture as _, FutureExt as _};
 use quorate_protocol::record::Key;
 use quorate_protocol::units::counted;
 use quorate_trace_viewer::print::{
@@ -11,16 +14,33 @@ use quorate_trace_viewer::print::{
 };
 use quorate_trace_viewer::{Limits, Trace, view};
 
-use crate::args::TraceCommand;
+use crate::args::{Record, TraceCommand};
+use quorate_admin::recording::{Recorded, Recording};
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message};
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::signals::Signals;
+use quorate_traces::chrome::SPANS_EXTENSION;
+use quorate_traces::record::LOG_EXTENSION;
+use rustix::process::Signal;
 
 /// The maximum number of findings that are printed individually.
 const FINDINGS_PRINTED_MAX: usize = 20;
 
+/// The size at which a recording ends. Browsers do not open much more.
+const RECORDED_BYTES_MAX: usize = 128 << 20;
+
 /// Runs a subcommand of `quorate trace`.
 pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
     match args {
+        TraceCommand::Record(args) => {
+            let [logs, json, html] =
+                ["logs", "json", "html"].map(|it| args.out.with_added_extension(it));
+            let failure = block_on(record(args, &logs))?;
+            write_merged(&[logs], &json, Some(&html))?;
+            failure.map_or(Ok(Code::Done), Err)
+        }
         TraceCommand::Merge { dirs, out, html } => write_merged(dirs, out, html.as_deref()),
         TraceCommand::Shiviz { dirs, out } => {
             let trace = load(dirs)?;
@@ -43,8 +63,8 @@ pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
                 let count = slowest_requests(trace, key.as_deref(), *limit, lines)?;
                 if count == 0 {
                     print_message(
-                        "no matching request was found in the traces; make sure that the client also \
-                         runs with --trace",
+                        "these traces have no such request with its response; record one with \
+                         `quorate trace record -- COMMAND`",
                     );
                 }
                 Ok(count)
@@ -62,6 +82,87 @@ pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
             })
         }
     }
+}
+
+/// Records the cluster into the directory `logs`. Returns the failure of the user's command, if it has failed.
+async fn record(args: &Record, logs: &Path) -> Result<Option<Failure>, Failure> {
+    let unwritable = |error| {
+        Failure::usage(format!(
+            "cannot write {}: {error}; choose another name with --out",
+            logs.display()
+        ))
+    };
+    let client =
+        ClusterTarget::with_login(&args.operator.connect)?.connect(args.operator.timeout).await?;
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    let logs = std::path::absolute(logs).map_err(unwritable)?;
+    std::fs::create_dir_all(&logs).map_err(unwritable)?;
+    let new = tempfile::tempdir_in(logs.parent().unwrap_or(&logs)).map_err(unwritable)?;
+    let recording = Recording::start(&client).await?;
+    let spawned = args.command.split_first().map(|(program, rest)| {
+        let mut command = tokio::process::Command::new(program);
+        command.args(rest).env("QUORATE_TRACE", new.path()).kill_on_drop(true).spawn()
+    });
+    let mut child = match spawned.transpose() {
+        Ok(child) => child,
+        Err(error) => {
+            recording.until(async {}, 0).await;
+            return Err(Failure::usage(format!(
+                "cannot run {}: {error}",
+                args.command[0].display()
+            )));
+        }
+    };
+    if child.is_none() {
+        print_message(&format!("recording for {:?}; Ctrl-C ends it earlier", args.time));
+    }
+    let status = Cell::new(None);
+    let end = async {
+        match &mut child {
+            Some(child) => status.set(child.wait().await.ok()),
+            None => tokio::time::sleep(args.time).await,
+        }
+    };
+    let mut end = pin!(
+        async {
+            tokio::select! { () = end => {} _ = signals.next() => {} }
+        }
+        .fuse()
+    );
+    let recorded = recording.until(&mut end, RECORDED_BYTES_MAX).await;
+    for warning in &recorded.warnings {
+        print_message(&format!("warning: {warning}"));
+    }
+    if !args.command.is_empty() && !end.is_terminated() {
+        end.await;
+    }
+    replace_logs(&logs, new.path(), &recorded).map_err(unwritable)?;
+    Ok(status.get().filter(|it| !it.success()).map(|it| Failure::Error {
+        code: Code::Unmet,
+        why: format!("the recorded command has failed ({it})"),
+        status: it.code().and_then(|code| code.try_into().ok()),
+    }))
+}
+
+/// Replaces the traces in `logs` by those of the cluster and of its clients. Other files stay.
+fn replace_logs(logs: &Path, of_clients: &Path, recorded: &Recorded) -> io::Result<()> {
+    let extensions = [LOG_EXTENSION, SPANS_EXTENSION];
+    for entry in std::fs::read_dir(logs)? {
+        let path = entry?.path();
+        if extensions.iter().any(|it| path.to_string_lossy().ends_with(&format!(".{it}"))) {
+            std::fs::remove_file(path)?;
+        }
+    }
+    for entry in std::fs::read_dir(of_clients)? {
+        let entry = entry?;
+        std::fs::rename(entry.path(), logs.join(entry.file_name()))?;
+    }
+    for (host, files) in &recorded.logs {
+        for (bytes, extension) in files.iter().zip(extensions).filter(|(it, _)| !it.is_empty()) {
+            quorate_disk::create(&logs.join(format!("{host}.{extension}")))?.write_all(bytes)?;
+        }
+    }
+    Ok(())
 }
 
 /// The key as traces show it: escaped and shortened.

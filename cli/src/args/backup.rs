@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::builder::ArgPredicate;
+use clap::{Arg, Args};
 use quorate_archive::layer::KeyArgs;
 use quorate_cli_common::args::{Consistency, parse_number};
 use quorate_client::router::ShardId;
@@ -48,18 +49,39 @@ pub(crate) struct Backup {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("file", optional_with_etcd))]
+pub(crate) struct Export {
+    #[command(flatten)]
+    pub(crate) backup: Backup,
+    /// Copy the keys and leases to a running etcd, such as `http://10.0.0.1:2379`. The exit code is 7 if a client has
+    /// changed this cluster meanwhile
+    #[arg(long, value_name = "URL")]
+    #[arg(conflicts_with_all = ["file", "force", "keep", "from", "at", "partial", "via"])]
+    pub(crate) to_etcd: Option<String>,
+    #[command(flatten)]
+    pub(crate) etcd: EtcdArgs,
+}
+
+fn optional_with_etcd(file: Arg) -> Arg {
+    file.required(false)
+        .required_unless_present("to_etcd")
+        .conflicts_with("EtcdArgs")
+        .default_value_if("to_etcd", ArgPredicate::IsPresent, "-")
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct Import {
     /// The file to read, or `-` for standard input. A backup, or JSON lines as printed by `export` and
     /// `list --json`. Each line needs only the fields `key` and `value`. In a directory,
     /// each file is a key below --prefix, and only keys that differ are written
-    #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
+    #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["skip_refused", "from_etcd", "EtcdArgs"])]
     pub(crate) file: Option<PathBuf>,
     /// Load into a cluster that already has keys, and overwrite keys with the same name
     #[arg(long)]
     pub(crate) merge: bool,
     /// Make the keys with --prefix equal to the source, and delete those that it lacks. Shows the
     /// differences and asks first. Keys with a TTL or a lease are left as they are
-    #[arg(long, requires = "prefix", conflicts_with = "FromEtcd")]
+    #[arg(long, requires = "prefix", conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) prune: bool,
     /// With a directory or --prune, do not ask for confirmation
     #[arg(long, short)]
@@ -74,10 +96,10 @@ pub(crate) struct Import {
     #[arg(long, value_name = "KEY")]
     pub(crate) to: Option<String>,
     /// Load only the keys that this shard owns
-    #[arg(long, value_name = "N", value_parser = parse_id, conflicts_with = "FromEtcd")]
+    #[arg(long, value_name = "N", value_parser = parse_id, conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) shard: Option<ShardId>,
     /// Accept a partial backup, although it lacks some of the keys to load
-    #[arg(long, conflicts_with = "FromEtcd")]
+    #[arg(long, conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) partial: bool,
     /// Load only the keys that do not exist in the cluster, and never overwrite a key
     #[arg(long, conflicts_with = "merge")]
@@ -88,26 +110,29 @@ pub(crate) struct Import {
     /// Skip the first N keys of the file, to resume an interrupted import
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,
+    /// Copy the keys and leases of a running etcd, such as `http://10.0.0.1:2379`. The exit code is 7 if a client has
+    /// changed etcd meanwhile
+    #[arg(long, value_name = "URL")]
+    #[arg(conflicts_with_all = ["skip", "from", "to", "merge", "missing_only", "dry_run"])]
+    pub(crate) from_etcd: Option<String>,
+    /// With --from-etcd, skip keys that this cluster refuses, such as keys that are too long. By default, nothing is
+    /// imported if any key would be refused
+    #[arg(long)]
+    pub(crate) skip_refused: bool,
     #[command(flatten)]
-    pub(crate) etcd: FromEtcd,
+    pub(crate) etcd: EtcdArgs,
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
     pub(crate) common: Common,
 }
 
-/// Options for importing from a running etcd cluster.
+/// The options of `--from-etcd` and `--to-etcd`.
 #[derive(Debug, Args)]
-pub(crate) struct FromEtcd {
-    /// Migrate from etcd: copy a consistent snapshot of the keys of a running etcd, such as `http://10.0.0.1:2379`.
-    /// Keys keep their leases, which restart with their full TTL. Revisions continue far above etcd's revision. etcd's
-    /// users are not copied
-    #[arg(long, value_name = "URL", conflicts_with_all = ["skip", "from", "to", "missing_only", "dry_run"])]
-    pub(crate) from_etcd: Option<String>,
-    /// With --from-etcd, skip keys that this cluster refuses, such as keys that are too long. By default, nothing is
-    /// imported if any key would be refused
+pub(crate) struct EtcdArgs {
+    /// With etcd, allow a target that has keys. They are overwritten, or deleted if the source lacks them
     #[arg(long)]
-    pub(crate) skip_refused: bool,
+    pub(crate) overwrite: bool,
     /// The CA certificate that signed etcd's server certificate, for an https URL
     #[arg(long, value_name = "FILE")]
     pub(crate) etcd_cacert: Option<PathBuf>,

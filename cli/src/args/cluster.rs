@@ -42,6 +42,21 @@ pub(crate) struct NodeOptions {
     /// Serve the etcd v3 API at this address, such as 127.0.0.1:2379
     #[arg(long, env = "QUORATE_ETCD", value_name = "ADDR")]
     pub(crate) etcd: Option<String>,
+    /// Use TLS on the --etcd port with this certificate chain (PEM) instead of the machine's certificate, such as
+    /// kubeadm's etcd/server.crt. The file is reloaded when it changes
+    #[arg(long, env = "QUORATE_ETCD_CERT", value_name = "FILE", requires_all = ["etcd", "etcd_key"])]
+    pub(crate) etcd_cert: Option<PathBuf>,
+    /// The private key (PEM) of --etcd-cert
+    #[arg(long, env = "QUORATE_ETCD_KEY", value_name = "FILE", requires = "etcd_cert")]
+    pub(crate) etcd_key: Option<PathBuf>,
+    /// Also accept client certificates from this certificate authority (PEM) on the --etcd port. The common name (CN)
+    /// of a certificate names the user
+    #[arg(long, env = "QUORATE_ETCD_CA", value_name = "FILE", requires = "etcd_cert")]
+    pub(crate) etcd_ca: Option<PathBuf>,
+    /// The version of etcd that the --etcd port reports, for clients that insist on another. It changes no feature
+    #[arg(long, env = "QUORATE_ETCD_VERSION", value_name = "X.Y.Z", value_parser = parse_version)]
+    #[arg(default_value = quorate_etcd::VERSION)]
+    pub(crate) etcd_version: String,
     #[command(flatten)]
     pub(crate) mqtt: quorate_mqtt::Mqtt,
     /// The size of a log segment, in bytes. Tests use small segments
@@ -49,6 +64,12 @@ pub(crate) struct NodeOptions {
     #[arg(default_value_t = LOG_SEGMENT_BYTES_DEFAULT)]
     #[arg(value_parser = value_parser!(u64).range(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX))]
     pub(crate) log_segment_bytes: u64,
+}
+
+fn parse_version(text: &str) -> Result<String, &'static str> {
+    let is_number = |part: &str| part.parse::<u16>().is_ok_and(|it| it.to_string() == part);
+    let is_valid = text.split('.').count() == 3 && text.split('.').all(is_number);
+    is_valid.then(|| text.to_owned()).ok_or("use three numbers, such as 3.5.24")
 }
 
 #[derive(Debug, Args)]
@@ -203,6 +224,10 @@ pub(crate) struct Server {
     /// The data directory of the server
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-server")]
     pub(crate) data: PathBuf,
+    /// When creating a cluster, accept requests only after this many nodes have joined
+    #[arg(long, env = "QUORATE_NODES", value_name = "N", default_value = "1")]
+    #[arg(value_parser = value_parser!(u8).range(1..=15))]
+    pub(crate) nodes: u8,
     /// When creating a cluster, allow only letters and digits in keys and values. This rules out `add`
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,

@@ -11,7 +11,7 @@ use quorate_client::LeaseId;
 use quorate_client::router::command::CursorName;
 
 use super::at::At;
-use super::backup::{Backup, Import};
+use super::backup::{Backup, Export, Import};
 use super::shared::{Common, Holding, Via};
 use quorate_cli_common::args::{
     Consistency, parse_delete_prefix, parse_duration, parse_number, parse_revision, parse_wait,
@@ -78,8 +78,8 @@ pub(crate) enum Data {
         from a machine's files"
     )]
     Backup(Backup),
-    /// Export keys as JSON lines or as a directory, to edit and `import`. A directory omits keys with a TTL
-    Export(Backup),
+    /// Export keys as JSON lines or as a directory, or to a running etcd with `--to-etcd`. A directory omits keys with a TTL
+    Export(Export),
     /// Import keys from a directory, an export or a backup, or from a running etcd with `--from-etcd`
     Import(Import),
 }
@@ -108,7 +108,7 @@ impl Data {
             | Self::Elect(Elect { common, .. })
             | Self::Register(Register { common, .. })
             | Self::Backup(Backup { common, .. })
-            | Self::Export(Backup { common, .. })
+            | Self::Export(Export { backup: Backup { common, .. }, .. })
             | Self::Import(Import { common, .. }) => common,
         }
     }
@@ -121,7 +121,7 @@ impl Data {
             | Self::History(History { consistency, .. })
             | Self::Watch(Watch { consistency, .. })
             | Self::Backup(Backup { consistency, .. })
-            | Self::Export(Backup { consistency, .. }) => Some(consistency),
+            | Self::Export(Export { backup: Backup { consistency, .. }, .. }) => Some(consistency),
             _ => None,
         }
     }
@@ -133,7 +133,7 @@ impl Data {
             | Self::List(List { via, .. })
             | Self::Ls(Ls { via, .. })
             | Self::Backup(Backup { via, .. })
-            | Self::Export(Backup { via, .. }) => via.via.as_deref(),
+            | Self::Export(Export { backup: Backup { via, .. }, .. }) => via.via.as_deref(),
             _ => None,
         }
     }

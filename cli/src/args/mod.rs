@@ -40,7 +40,7 @@ pub(crate) use access::{
     UserRole,
 };
 pub(crate) use at::At;
-pub(crate) use backup::{Backup, FromEtcd, Import};
+pub(crate) use backup::{Backup, EtcdArgs, Export, Import};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
     MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Recover, Serve, Server,
@@ -53,7 +53,7 @@ pub(crate) use data::{
 pub(crate) use help::with_shared_heading;
 pub(crate) use shared::{Common, Holding};
 pub(crate) use tips::with_tip;
-pub(crate) use trace::TraceCommand;
+pub(crate) use trace::{Record, TraceCommand};
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 key not found, 2 usage error, 3 request refused, 4 \
     outcome unknown, 5 unavailable, 6 condition not met, 7 degraded (status: a machine is down or \
@@ -438,7 +438,7 @@ mod tests {
                             status position-key via observer shard into replaces name \
                             dry-run batches missing-only check check-interval also keep \
                             connections sessions subscriptions quota purge prune off partial save drop-outdated \
-                            delete-retired";
+                            delete-retired to-etcd overwrite";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -1,14 +1,23 @@
 //! Arguments of `quorate trace`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
-use clap::{ArgGroup, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
-use quorate_cli_common::args::parse_number;
+use quorate_cli_common::args::{OperatorArgs, parse_duration, parse_number};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TraceCommand {
+    /// Record a running cluster, and write timeline.html and timeline.json
+    ///
+    /// This needs an administrator, and no restart. Ctrl-C ends the recording early.
+    #[command(
+        after_help = "Examples:\n  quorate trace record 10s\n  quorate trace record -- quorate write colour blue"
+    )]
+    Record(Box<Record>),
     /// Merge the traces of all processes into one timeline for Perfetto or chrome://tracing
     Merge {
         /// Directories with traces recorded with --trace, from one or more machines
@@ -41,8 +50,7 @@ pub(crate) enum TraceCommand {
     },
     /// Show where the slowest requests spent their time
     ///
-    /// Prints one line for each request. Only requests from clients that ran with --trace are included. Exits with 1 if
-    /// there are no such requests.
+    /// Prints one line for each request. Exits with 1 if there is none.
     Why {
         /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
@@ -75,4 +83,19 @@ pub(crate) enum TraceCommand {
         #[arg(long, env = "QUORATE_BACKGROUND", value_parser = FalseyValueParser::new())]
         background: bool,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Record {
+    /// The length of the recording
+    #[arg(default_value = "10s", value_parser = parse_duration, conflicts_with = "command")]
+    pub(crate) time: Duration,
+    /// Record while this command runs, and include the `quorate` commands among its processes
+    #[arg(last = true)]
+    pub(crate) command: Vec<OsString>,
+    /// The name of the files. They get the endings .html, .json and .logs, and replace those of an earlier recording
+    #[arg(short, long, env = "QUORATE_OUT", value_name = "NAME", default_value = "timeline")]
+    pub(crate) out: PathBuf,
+    #[command(flatten)]
+    pub(crate) operator: OperatorArgs,
 }

@@ -16,7 +16,10 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{print_data, print_message};
 use quorate_client::DEFAULT_PORT;
-use quorate_machine::{Layer, Machine, Node, NodeOptions, Observer, Options, ProcessMode, Server};
+use quorate_machine::{
+    CertificateFiles, EtcdOptions, Layer, Machine, Node, NodeOptions, Observer, Options,
+    ProcessMode, Server,
+};
 use quorate_process::port::is_loopback;
 use quorate_protocol::settings::Settings;
 use quorate_transport::Tls;
@@ -83,6 +86,7 @@ pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
         address,
         cluster,
         data: args.data,
+        first_nodes: args.nodes.into(),
         alphanumeric: args.alphanumeric,
         relay: !args.relay.no_relay,
         options: options(&args.secure, &args.process),
@@ -141,7 +145,13 @@ fn node_options(args: &args::NodeOptions, archiver: Option<Archiver>) -> NodeOpt
         http_origins: args.http_origin.clone(),
         http_hosts: args.http_host.clone(),
         cluster_name: args.cluster_name.clone(),
-        etcd: args.etcd.as_deref().map(|at| with_port(at, ETCD_PORT)),
+        etcd: args.etcd.as_deref().map(|at| EtcdOptions {
+            address: with_port(at, ETCD_PORT),
+            certificate: args.etcd_cert.clone().zip(args.etcd_key.clone()).map(|(chain, key)| {
+                CertificateFiles { chain, key, authority: args.etcd_ca.clone() }
+            }),
+            version: Some(args.etcd_version.clone()),
+        }),
         log_segment_bytes: args.log_segment_bytes,
         layers: layers(args, archiver),
     }

@@ -18,7 +18,6 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse};
 use quorate_traces::{Options, ProcessIdentity, Recorder};
-use quorate_transport::wire::trace_context;
 use quorate_transport::{KnownCluster, Link, Listener, Service, serve_channel};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::SubscriberExt;
@@ -33,7 +32,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if let Some(dir) = args.get(1) {
         let dir = Path::new(dir);
         let options = Options::default();
-        trace_context::record(Recorder::start(dir, "calls", ProcessIdentity::default(), options)?);
+        quorate_traces::current::set(Some(Recorder::start(
+            dir,
+            "calls",
+            ProcessIdentity::default(),
+            options,
+        )?));
     }
     // Log `info` and above, as a node does.
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
@@ -48,7 +52,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let _ = serve_channel(connection, |_, responder| {
             let entry_id = EntryId::new(1, 1);
             let answer = Answer::Done;
-            responder.send(KvResponse::Change(ChangeReply::Applied { entry_id, answer }));
+            responder.send(KvResponse::Change(ChangeReply::Applied {
+                entry_id,
+                answer,
+                timing: Default::default(),
+            }));
         })
         .await;
     });

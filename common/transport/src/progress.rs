@@ -62,8 +62,16 @@ impl ThreadProgress {
     /// Returns the findings that every process can have: a hung thread, and a certificate that expires.
     #[must_use]
     pub fn findings(&self, cluster: &KnownCluster) -> Vec<Finding> {
-        let valid_s = cluster.credentials().tls.as_ref().and_then(|tls| tls.valid_s());
-        self.hung().into_iter().chain(valid_s.and_then(finding::of_certificate)).collect()
+        let expiring = cluster.credentials().tls.as_ref().and_then(|tls| {
+            let found = finding::of_certificate(tls.valid_s()?)?;
+            let is_foreign = tls.serial()?.issued().0 == 0;
+            Some(if is_foreign {
+                found.remedy(kinds::PORT_CERTIFICATE_EXPIRING.remedy)
+            } else {
+                found
+            })
+        });
+        self.hung().into_iter().chain(expiring).collect()
     }
 
     #[must_use]

@@ -5,6 +5,7 @@ use std::future::ready;
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Request, State};
@@ -60,13 +61,21 @@ pub(crate) async fn admit(
 ) -> Response {
     let (mut head, body) = request.into_parts();
     let ticket = arrival_of(&head.extensions).ticket.clone();
+    let arrived = Instant::now();
     let (login, body) = read_during(HttpCaller::log_in(gateway, &head), body, &ticket).await;
+    let logging_in = arrived.elapsed();
     let login = login.and_then(|caller| Ok((caller, body.ok_or_else(Problem::over_budget)?)));
     let (who, response) = match login {
         Ok((caller, body)) => {
             let who = caller.who.clone();
             head.extensions.insert(caller);
-            (who, next.run(Request::from_parts(head, body)).await)
+            let (mut response, times) =
+                quorate_client::router::timed(next.run(Request::from_parts(head, body))).await;
+            if let Some(value) = times.and_then(|it| it.after(logging_in).header().try_into().ok())
+            {
+                response.headers_mut().insert("server-timing", value);
+            }
+            (who, response)
         }
         Err(problem) => (Principal::Unauthenticated, problem.into_response()),
     };

@@ -1,10 +1,11 @@
-//! The dashboard's private endpoints below `/api/`. They are read-only, run with the permissions of the dashboard's
+//! The dashboard's private endpoints below `/api/`. They change no data, run with the permissions of the dashboard's
 //! user, and may change in any release. For keys, the dashboard uses the public API.
 //!
 //! The modules are:
 //! * `leases`: leases, and the locks and elections built on them.
 //! * `admin`: users, roles and settings.
 //! * `cursors`: the positions of readers.
+//! * `trace`: records a timeline.
 //! * `events`, `charts`: the history that this machine records, even while no dashboard is open.
 
 mod leases;
@@ -12,6 +13,7 @@ mod admin;
 mod cursors;
 mod events;
 mod charts;
+pub(crate) mod trace;
 
 use std::convert::Infallible;
 use std::sync::Arc;

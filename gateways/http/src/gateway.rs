@@ -44,7 +44,7 @@ pub(crate) struct Gateway {
     /// A client with this machine's permissions.
     pub(crate) client: Router,
     /// A second client with this machine's permissions, for watches and locks. Their long polls would exhaust the
-    /// in-flight call limit of `client`.
+    /// in-flight call limit of `client`. It reaches the own node without a socket, so health checks use it too.
     pub(crate) waiter: Router,
     pub(crate) logins: Logins,
     pub(crate) hosts: Hosts,

@@ -30,7 +30,7 @@ pub(crate) async fn readyz(State(gateway): State<Arc<Gateway>>) -> (StatusCode, 
 }
 
 async fn check(gateway: &Gateway, fails: fn(&Finding) -> bool) -> (StatusCode, String) {
-    match verdict(&own_findings(&gateway.client, &gateway.config.node).await, fails) {
+    match verdict(&own_findings(&gateway.waiter, &gateway.config.node).await, fails) {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, why + "\n"),
     }

@@ -116,7 +116,7 @@ impl Problem {
                 Code::Forbidden,
                 format!("{why}; root can grant permissions with `quorate role allow`"),
             ),
-            Denial::Observer { .. } => Self::new(Code::Forbidden, why),
+            Denial::Observer { .. } | Denial::Device { .. } => Self::new(Code::Forbidden, why),
             _ => Self::new(
                 Code::Unauthenticated,
                 format!(

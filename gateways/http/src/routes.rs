@@ -7,7 +7,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get};
+use axum::routing::{any, get, post};
 use axum::{Extension, Router};
 
 use crate::dashboard::Recorder;
@@ -24,6 +24,7 @@ pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
     let document = ([(CONTENT_TYPE, "application/json")], bytes::Bytes::from(api.document));
     api.with_login
         .route("/api/cluster", get(dashboard::cluster).layer(Extension(recorder)))
+        .route("/api/trace", post(dashboard::trace::record))
         .route("/api/{section}", get(dashboard::section))
         .route_layer(from_fn_with_state(gateway.clone(), caller::admit))
         .merge(api.without_login)

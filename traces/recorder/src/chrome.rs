@@ -41,19 +41,19 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::{Subscriber, span};
 use tracing_chrome::{ChromeLayer, ChromeLayerBuilder, FlushGuard, TraceStyle};
-use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::{Layer, Registry};
 
-use crate::record::{Bounds, OnError, Recorder, RotatedFiles, TraceError};
+use crate::record::{Bounds, Buffer, OnError, Output, Recorder, RotatedFiles, TraceError};
 
 /// The extension of span files.
 pub const SPANS_EXTENSION: &str = "trace.json";
@@ -81,6 +81,28 @@ pub struct ChromeTrace {
     supervisor: Option<JoinHandle<()>>,
 }
 
+/// The layer of tracing-chrome, and its thread.
+struct SpanThread<S>
+where
+    S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+{
+    layer: Arc<ChromeLayer<S>>,
+    guard: Arc<Mutex<FlushGuard>>,
+    /// The moment from which the layer measures all times.
+    began: Instant,
+}
+
+impl<S> SpanThread<S>
+where
+    S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+{
+    fn start() -> Self {
+        let builder = ChromeLayerBuilder::new().include_args(true).include_locations(false);
+        let (layer, guard) = builder.trace_style(TraceStyle::Async).writer(io::sink()).build();
+        Self { layer: Arc::new(layer), guard: Arc::new(Mutex::new(guard)), began: Instant::now() }
+    }
+}
+
 /// Shared by the layer, the file and the supervisor.
 struct Shared {
     file: Mutex<PathBuf>,
@@ -106,6 +128,7 @@ struct FlushState {
     wants_flush: bool,
     /// The number of flushes in the writer's queue: one for each pause, and one for each file to close.
     flushes_queued: u32,
+    open_files: u32,
 }
 
 impl ChromeTrace {
@@ -126,20 +149,43 @@ impl ChromeTrace {
         let path = parts.path();
         let file = File::options().append(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(|why| TraceError::Unwritable { path: path.clone(), why })?;
-        let shared = Arc::new(Shared::new(path));
-        // Take the start time now. tracing-chrome measures times from the moment its layer is built, which happens just
-        // below.
-        let unix_ns = recorder.time().at(Instant::now());
+        Ok(Self::start(&SpanThread::start(), recorder, Some(parts), Output::File(file), options))
+    }
+
+    /// Like [`beside`](Self::beside), but never waits for a disk.
+    #[must_use]
+    pub fn in_memory(recorder: &Recorder, buffer: Buffer) -> (SpanLayer<Registry>, Self) {
+        // A thread sends all its spans to the first layer of tracing-chrome that it has used, so recordings share one.
+        static THREAD: LazyLock<SpanThread<Registry>> = LazyLock::new(SpanThread::start);
+        Self::start(&THREAD, recorder, None, Output::Memory(buffer), SpanOptions::default())
+    }
+
+    fn start<S>(
+        thread: &SpanThread<S>,
+        recorder: &Recorder,
+        parts: Option<RotatedFiles>,
+        file: Output,
+        options: SpanOptions,
+    ) -> (SpanLayer<S>, Self)
+    where
+        S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+    {
+        let shared =
+            Arc::new(Shared::new(parts.as_ref().map(RotatedFiles::path).unwrap_or_default()));
+        let unix_ns = recorder
+            .time()
+            .at(Instant::now())
+            .saturating_sub(thread.began.elapsed().as_nanos() as u64);
         let header = SpanHeader { host: recorder.host().to_string(), unix_ns };
         let writer = SpanFile::new(file, &header, &shared);
-        let builder = ChromeLayerBuilder::new().include_args(true).include_locations(false);
-        let (inner, guard) = builder.trace_style(TraceStyle::Async).writer(writer).build();
-        let layer = SpanLayer { inner, shared: shared.clone() };
+        let guard = thread.guard.clone();
+        guard.lock().start_new(Some(Box::new(writer)));
+        let layer = SpanLayer { inner: thread.layer.clone(), shared: shared.clone() };
         let supervisor = Supervisor { guard, shared: shared.clone(), parts, header, options };
         // If the thread cannot start, the process is traced without spans.
         let thread = std::thread::Builder::new().name("trace".to_owned());
         let supervisor = thread.spawn(move || supervisor.run()).ok();
-        Ok((layer, Self { shared, supervisor }))
+        (layer, Self { shared, supervisor })
     }
 
     /// The current file.
@@ -222,9 +268,9 @@ impl Shared {
 
 /// A thread that requests flushes, rotates the files and reports problems.
 struct Supervisor {
-    guard: FlushGuard,
+    guard: Arc<Mutex<FlushGuard>>,
     shared: Arc<Shared>,
-    parts: RotatedFiles,
+    parts: Option<RotatedFiles>,
     header: SpanHeader,
     options: SpanOptions,
 }
@@ -240,14 +286,14 @@ impl Supervisor {
                     break;
                 }
                 if std::mem::take(&mut state.wants_flush) {
-                    self.guard.flush();
+                    self.guard.lock().flush();
                     state.flushes_queued += 1;
                     self.shared.state_changed.notify_all();
                 }
             }
             // After an error nothing more is written, so do not rotate, which would remove older files.
-            if !self.has_failed() && self.parts.is_full(self.shared.bytes.load(Ordering::Relaxed)) {
-                self.rotate();
+            if !self.has_failed() {
+                self.rotate_if_full();
             }
             if !drops_reported
                 && self.shared.left_out.load(Ordering::Relaxed) > 0
@@ -266,7 +312,8 @@ impl Supervisor {
             }
         }
         let Self { guard, shared, header, options, .. } = self;
-        drop(guard);
+        guard.lock().start_new(Some(Box::new(io::sink())));
+        shared.state_changed.wait_while(&mut shared.state(), |state| state.open_files > 0);
         let left_out = shared.left_out.load(Ordering::Relaxed);
         if drops_reported && let Some(report) = &options.on_error {
             report(&format!("{}: spans dropped from the trace: {left_out}", header.host));
@@ -277,16 +324,18 @@ impl Supervisor {
         self.shared.failed.load(Ordering::Relaxed)
     }
 
-    fn rotate(&mut self) {
-        match self.parts.rotate() {
+    fn rotate_if_full(&mut self) {
+        let bytes = self.shared.bytes.load(Ordering::Relaxed);
+        let Some(parts) = self.parts.as_mut().filter(|it| it.is_full(bytes)) else { return };
+        match parts.rotate() {
             Ok(file) => {
-                let path = self.parts.path();
+                let path = parts.path();
                 *self.shared.file.lock() = path;
                 self.shared.bytes.store(0, Ordering::Relaxed);
-                let file = SpanFile::new(file, &self.header, &self.shared);
+                let file = SpanFile::new(Output::File(file), &self.header, &self.shared);
                 // Starting a new file also flushes the old file, so count one more flush.
                 let mut state = self.shared.state();
-                self.guard.start_new(Some(Box::new(file)));
+                self.guard.lock().start_new(Some(Box::new(file)));
                 state.flushes_queued += 1;
             }
             Err(_) => self.shared.failed.store(true, Ordering::Relaxed),
@@ -306,7 +355,7 @@ pub struct SpanLayer<S>
 where
     S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
 {
-    inner: ChromeLayer<S>,
+    inner: Arc<ChromeLayer<S>>,
     shared: Arc<Shared>,
 }
 
@@ -358,7 +407,7 @@ impl SpanHeader {
 
 /// A file that ignores all writes after its first error, because tracing-chrome's thread would panic on an error.
 struct SpanFile {
-    file: Option<File>,
+    file: Option<Output>,
     /// The header line, which is written after the opening bracket.
     header: Option<String>,
     /// Set if the header was the last thing written, so that the next entry needs a comma.
@@ -370,7 +419,8 @@ struct SpanFile {
 const OPENING: &[u8] = b"[\n";
 
 impl SpanFile {
-    fn new(file: File, header: &SpanHeader, shared: &Arc<Shared>) -> Self {
+    fn new(file: Output, header: &SpanHeader, shared: &Arc<Shared>) -> Self {
+        shared.state().open_files += 1;
         Self { file: Some(file), header: Some(header.line()), comma: false, shared: shared.clone() }
     }
 
@@ -383,6 +433,13 @@ impl SpanFile {
                 self.shared.failed.store(true, Ordering::Relaxed);
             }
         }
+    }
+}
+
+impl Drop for SpanFile {
+    fn drop(&mut self) {
+        self.shared.state().open_files -= 1;
+        self.shared.state_changed.notify_all();
     }
 }
 

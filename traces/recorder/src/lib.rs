@@ -16,8 +16,9 @@
 //! * [`record`]: writes the event log of one process.
 //! * [`event_layer`]: a `tracing` layer that copies log messages into the event log.
 //! * [`chrome`]: writes the spans of one process.
+//! * [`current`], [`switch`]: turn the recording of a running process on and off.
 //!
-//! `event_layer` and `chrome` need the feature `subscriber`, which is on by default.
+//! `event_layer`, `chrome` and `switch` need the feature `subscriber`, which is on by default.
 //!
 //! This crate deliberately knows nothing about the store and its messages, and opens no sockets.
 
@@ -25,10 +26,13 @@ pub mod clock;
 pub mod stamp;
 pub mod level;
 pub mod record;
+pub mod current;
 #[cfg(feature = "subscriber")]
 pub mod event_layer;
 #[cfg(feature = "subscriber")]
 pub mod chrome;
+#[cfg(feature = "subscriber")]
+pub mod switch;
 
 #[cfg(feature = "subscriber")]
 pub use chrome::ChromeTrace;

@@ -13,8 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::certificate::REVOKED;
 use super::keeper::KeeperInbox;
-use super::port::{AcceptError, Port, REVOKED, in_time, secure};
+use super::port::{AcceptError, Port, in_time, secure};
 use crate::Message;
 use crate::admission::account::accounts;
 use crate::admission::audit::{self, Origin};

@@ -21,7 +21,7 @@ use crate::admission::dialer::Dialer;
 use crate::tls::Socket;
 use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError};
 use crate::wire::hello::Hello;
-use crate::wire::trace_context::ConnectionTrace;
+use crate::wire::trace_context::TraceSlot;
 use crate::wire::{Call, Reply, Wire};
 use quorate_protocol::since::with_protocol_version;
 
@@ -81,8 +81,7 @@ pub struct Connection<In, Out, S = Socket> {
     pub(crate) dialer: Dialer,
     /// The reservation for the frame being read, if that frame is long.
     frame_held: Option<Held>,
-    /// `None` if the process is not traced.
-    pub(crate) trace: Option<Box<ConnectionTrace>>,
+    pub(crate) tracing: TraceSlot,
     messages: PhantomData<fn(Out) -> In>,
 }
 
@@ -104,7 +103,7 @@ impl<In, Out, S> Connection<In, Out, S> {
             #[cfg(feature = "server")]
             dialer: Dialer::default(),
             frame_held: None,
-            trace: ConnectionTrace::begin(),
+            tracing: TraceSlot::default(),
             messages: PhantomData,
         }
     }
@@ -178,7 +177,7 @@ impl<In, Out, S: AsyncWrite + Unpin> Connection<In, Out, S> {
     /// Writes until at most `keep` bytes are left.
     fn poll_drain(&mut self, cx: &mut Context<'_>, keep: usize) -> Poll<Result<(), FrameError>> {
         if self.output.len() > keep
-            && let Some(trace) = &mut self.trace
+            && let Some(trace) = &mut self.tracing.trace
         {
             trace.flush();
         }
@@ -265,12 +264,12 @@ impl<In: Wire, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
     pub(crate) fn decode_frame(&mut self) -> Result<In, FrameError> {
         let before = self.input.len();
         let mut stamp = None;
-        let wanted_stamp = self.trace.as_ref().map(|_| &mut stamp);
+        let wanted_stamp = self.tracing.current().map(|_| &mut stamp);
         let decoded = with_protocol_version(self.peer.version, || {
             frame::decode::<In>(&mut self.input, wanted_stamp)
         });
         let message = decoded.map_err(|error| self.reject_input(error))?.expect("it is complete");
-        if let Some(trace) = &mut self.trace
+        if let Some(trace) = &mut self.tracing.trace
             && let Some(logged) = message.logged()
         {
             trace.record_receive(&logged, stamp.as_ref());
@@ -318,7 +317,7 @@ where
 
     fn start_send(self: Pin<&mut Self>, message: Out) -> Result<(), FrameError> {
         let this = self.get_mut();
-        let stamp = this.trace.as_mut().and_then(|trace| trace.record_send(&message.logged()?));
+        let stamp = this.tracing.current().and_then(|trace| trace.record_send(&message.logged()?));
         with_protocol_version(this.peer.version, || {
             frame::encode(&message, stamp.as_ref(), &mut this.output)
         })

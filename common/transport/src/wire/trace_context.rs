@@ -1,20 +1,21 @@
 //! Tracing of messages: the events that a traced process records, and the stamps (vector clocks) that its messages
 //! carry.
 //!
-//! A traced process has one [`Recorder`] for all connections; [`record`] sets it before the first one. Each
+//! A traced process has one [`Recorder`] for all connections. Each
 //! message it sends carries a stamp and is recorded before it leaves. Each message it receives is recorded with
 //! its stamp. An untraced process sends no stamps and ignores those it receives.
 //!
-//! A message without a stamp shows that the peer is untraced. From then on, messages to that peer carry no stamp
-//! either. Those messages are recorded as local events, because no other trace will show their arrival.
+//! A message without a stamp shows that the peer is untraced. Replies to that peer carry no stamp either, and are
+//! recorded as local events. Requests always carry one, because the peer may have begun to record.
 //!
 //! Without the feature `trace` no connection has a recorder, and the compiler removes all of this.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use quorate_traces::{Fields, Host, Level, Recorder, Stamp};
+use quorate_traces::{Fields, Host, Level, Recorder, Stamp, current};
 
 use crate::wire::frame::IN_FLIGHT_MAX;
 use quorate_protocol::entry::Token;
@@ -58,35 +59,87 @@ pub trait Traced {
     }
 }
 
-static RECORDER: OnceLock<Recorder> = OnceLock::new();
-
-/// Records all messages on connections opened from now on. Only the first call of a process has an effect.
-pub fn record(recorder: Recorder) {
-    let _ = RECORDER.set(recorder);
+/// Returns a number that identifies the recording of this process, or zero if it is not traced.
+#[inline]
+#[must_use]
+pub fn recording() -> u32 {
+    if cfg!(feature = "trace") { current::number() } else { 0 }
 }
 
-/// The recorder of this process, if it is traced.
-#[must_use]
-pub fn recorder() -> Option<&'static Recorder> {
-    if cfg!(feature = "trace") { RECORDER.get() } else { None }
+/// Records how long a caller has waited for a slow request, when it is dropped. The request's messages show neither the
+/// wait for a connection nor when the caller gave up.
+pub struct Wait {
+    rpc: &'static str,
+    key: Option<Key>,
+    began: Instant,
+    failure: Option<String>,
+}
+
+impl Wait {
+    const SLOW: Duration = Duration::from_millis(50);
+
+    #[must_use]
+    pub fn begin(rpc: &'static str, key: Option<Key>) -> Self {
+        Self { rpc, key, began: Instant::now(), failure: Some("the caller gave up".to_owned()) }
+    }
+
+    pub fn end(mut self, failure: Option<String>) {
+        self.failure = failure;
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        let waited = self.began.elapsed();
+        let Some(recorder) = current::get().filter(|_| waited >= Self::SLOW) else { return };
+        recorder.local_event(Level::Debug, "waited", |out| {
+            out.word("for", kind(self.rpc)).field("us", waited.as_micros());
+            if let Some(key) = &self.key {
+                out.field("key", key);
+            }
+            if let Some(why) = &self.failure {
+                out.field("failed", why);
+            }
+        });
+    }
+}
+
+/// Gives a connection a trace for as long as the process records.
+#[derive(Default)]
+pub(crate) struct TraceSlot {
+    recording: u32,
+    /// The peer's address, if we dialed it.
+    pub(crate) dialed: Option<Box<str>>,
+    pub(crate) trace: Option<Box<ConnectionTrace>>,
+}
+
+impl TraceSlot {
+    #[inline]
+    pub(crate) fn current(&mut self) -> Option<&mut ConnectionTrace> {
+        if self.recording != recording() {
+            self.follow();
+        }
+        self.trace.as_deref_mut()
+    }
+
+    #[cold]
+    fn follow(&mut self) {
+        self.recording = recording();
+        self.trace =
+            current::get().map(|it| Box::new(ConnectionTrace::of(it, self.dialed.clone())));
+    }
 }
 
 /// The trace of one connection.
 pub(crate) struct ConnectionTrace {
     recorder: Recorder,
-    peer: Remote,
+    dialed: Option<Box<str>>,
+    /// The peer's name, if its last message had a stamp.
+    peer: Option<Host>,
     /// Calls without a reply so far. The oldest are dropped: the peer may never answer them.
     calls: BTreeMap<u64, TracedCall>,
     /// Whether there are events that are not in the file yet.
     unflushed: bool,
-}
-
-/// The other end of the connection.
-enum Remote {
-    /// Nothing was received yet. Contains the peer's address, if we dialed it.
-    Unknown(Option<String>),
-    Traced(Host),
-    Untraced,
 }
 
 #[derive(Clone)]
@@ -96,6 +149,8 @@ struct TracedCall {
     /// Shortened for display, so that a large key is not kept in memory.
     key: Option<Box<str>>,
     token: Option<Token>,
+    /// Tells the reads of this process apart, because they have no token.
+    read: Option<u64>,
 }
 
 /// A message as it appears in a trace.
@@ -117,42 +172,26 @@ pub enum LoggedMessage<'a> {
 }
 
 impl ConnectionTrace {
-    /// The trace of a new connection, if this process is traced.
-    pub(crate) fn begin() -> Option<Box<Self>> {
-        recorder().map(|recorder| Box::new(Self::of(recorder.clone())))
-    }
-
-    pub(crate) fn of(recorder: Recorder) -> Self {
-        Self { recorder, peer: Remote::Unknown(None), calls: BTreeMap::new(), unflushed: false }
-    }
-
-    /// Notes that this process dialed the connection.
-    pub(crate) fn dialed(&mut self, address: &str) {
-        self.peer = Remote::Unknown(Some(address.to_owned()));
+    fn of(recorder: Recorder, dialed: Option<Box<str>>) -> Self {
+        Self { recorder, dialed, peer: None, calls: BTreeMap::new(), unflushed: false }
     }
 
     /// Records a message that is about to be sent, and returns its stamp.
     pub(crate) fn record_send(&mut self, message: &LoggedMessage<'_>) -> Option<Stamp> {
-        let Self { recorder, peer, calls, unflushed } = self;
+        let Self { recorder, dialed, peer, calls, unflushed } = self;
         let call = find_call(calls, message)?;
         *unflushed = true;
         let kind = kind(call.rpc);
+        let is_untraced = peer.is_none() && matches!(message, LoggedMessage::Reply { .. });
         let write = |out: &mut Fields<'_>| {
             match &peer {
-                Remote::Unknown(None) => {}
-                Remote::Unknown(Some(address)) => {
-                    out.field("to", address);
-                }
-                Remote::Traced(host) => {
-                    out.word("to", host.as_str());
-                }
-                Remote::Untraced => {
-                    out.word("peer", "untraced");
-                }
-            }
+                Some(host) => out.word("to", host.as_str()),
+                None if is_untraced => out.word("peer", "untraced"),
+                None => out.field("to", dialed.as_deref().unwrap_or("unknown")),
+            };
             call.write_fields(message, out);
         };
-        if matches!(peer, Remote::Untraced) {
+        if is_untraced {
             recorder.local_event(call.level, kind, write);
             return None;
         }
@@ -163,10 +202,8 @@ impl ConnectionTrace {
     pub(crate) fn record_receive(&mut self, message: &LoggedMessage<'_>, stamp: Option<&Stamp>) {
         let Self { recorder, peer, calls, .. } = self;
         let Some(call) = find_call(calls, message) else { return };
-        match (stamp, &*peer) {
-            (Some(stamp), Remote::Traced(host)) if host == stamp.host() => {}
-            (Some(stamp), _) => *peer = Remote::Traced(stamp.host().clone()),
-            (None, _) => *peer = Remote::Untraced,
+        if peer.as_ref() != stamp.map(Stamp::host) {
+            *peer = stamp.map(|it| it.host().clone());
         }
         let kind = kind(call.rpc);
         match stamp {
@@ -213,11 +250,13 @@ fn kind(rpc: &'static str) -> &'static str {
 
 impl TracedCall {
     fn of(request: &dyn Traced) -> Self {
+        static READS: AtomicU64 = AtomicU64::new(1);
         Self {
             rpc: request.rpc(),
             level: request.level(),
             key: request.key().map(|key| key.to_string().into()),
             token: request.token(),
+            read: (request.rpc() == "store.read").then(|| READS.fetch_add(1, Ordering::Relaxed)),
         }
     }
 
@@ -237,6 +276,9 @@ impl TracedCall {
             LoggedMessage::Reply { body: Err(why), .. } => {
                 out.field("failed", why);
             }
+        }
+        if let Some(read) = self.read {
+            out.field("call", read);
         }
     }
 }
@@ -273,6 +315,7 @@ mod tests {
     fn logged(recorder: &Recorder) -> Vec<String> {
         let text = std::fs::read_to_string(recorder.file()).unwrap();
         let said = text.lines().skip(1).step_by(2).skip(1);
+        let said = said.filter_map(|line| line.split(" call=").next());
         said.map(str::to_owned).collect()
     }
 
@@ -281,11 +324,9 @@ mod tests {
         let hello = Hello::new(Service::Kv, ClusterId(1));
         let mut dialer = Dialer::new(to_b, hello);
         let mut acceptor = Acceptor::new(to_a, hello);
-        dialer.trace = a.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
-        acceptor.trace = b.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
-        if let Some(trace) = &mut dialer.trace {
-            trace.dialed("there:1");
-        }
+        dialer.tracing.trace =
+            a.map(|it| Box::new(ConnectionTrace::of(it.clone(), Some("there:1".into()))));
+        acceptor.tracing.trace = b.map(|it| Box::new(ConnectionTrace::of(it.clone(), None)));
         (dialer, acceptor)
     }
 
@@ -305,7 +346,7 @@ mod tests {
     fn written() -> KvResponse {
         let entry_id = EntryId::new(1, 9);
         let answer = Answer::Done;
-        KvResponse::Change(ChangeReply::Applied { entry_id, answer })
+        KvResponse::Change(ChangeReply::Applied { entry_id, answer, timing: Default::default() })
     }
 
     #[tokio::test]
@@ -359,7 +400,7 @@ mod tests {
             ]
         );
 
-        // In the opposite direction, the first request carries a stamp, because the peer is not known yet.
+        // In the opposite direction, every request carries a stamp.
         let (mut dialer, mut acceptor) = ends(Some(&a), None);
         for number in [1, 2] {
             dialer.send(request(number, write(number))).await.unwrap();
@@ -369,7 +410,7 @@ mod tests {
             assert!(dialer.next().await.unwrap().is_ok());
         }
         let sent = logged(&a)[2..].iter().filter(|said| said.contains(" to=")).count();
-        assert_eq!(sent, 1, "{:?}", logged(&a));
+        assert_eq!(sent, 2, "{:?}", logged(&a));
     }
 
     #[tokio::test]
@@ -388,7 +429,7 @@ mod tests {
     #[tokio::test]
     async fn calls_that_never_end_are_forgotten() {
         let dir = tempfile::tempdir().unwrap();
-        let mut trace = ConnectionTrace::of(recorder(dir.path(), "a"));
+        let mut trace = ConnectionTrace::of(recorder(dir.path(), "a"), None);
         let read = Read::linearizable(Txn::get("k".repeat(1 << 20)));
         let body = KvRequest::Read { read, user: None };
         for id in 0..2 * IN_FLIGHT_MAX as u64 {

@@ -18,22 +18,28 @@ use quorate_protocol::rpc::replica::{
     Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
 };
 
+impl Traced for Command {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Txn(txn) | Self::Layer { txn, .. } => name_of_txn(txn),
+            Self::Grant { .. } => "store.grant",
+            Self::Revoke { .. } => "store.revoke",
+            Self::Compact { .. } | Self::Shrink { .. } => "store.compact",
+            Self::Purge(_) => "store.purge",
+            Self::Access(_) => "store.access",
+            Self::SkipTo { .. } => "store.skip_to",
+            Self::RaiseVersion { .. } => "store.raise_version",
+            Self::Shard(command) => command.traced_as(),
+            Self::Barrier => "store.barrier",
+        }
+    }
+}
+
 impl Traced for KvRequest {
     fn rpc(&self) -> &'static str {
         match self {
             Self::Read { .. } => "store.read",
-            Self::Change { change, .. } => match &change.command {
-                Command::Txn(txn) | Command::Layer { txn, .. } => name_of_txn(txn),
-                Command::Grant { .. } => "store.grant",
-                Command::Revoke { .. } => "store.revoke",
-                Command::Compact { .. } | Command::Shrink { .. } => "store.compact",
-                Command::Purge(_) => "store.purge",
-                Command::Access(_) => "store.access",
-                Command::SkipTo { .. } => "store.skip_to",
-                Command::RaiseVersion { .. } => "store.raise_version",
-                Command::Shard(command) => command.traced_as(),
-                Command::Barrier => "store.barrier",
-            },
+            Self::Change { change, .. } => change.command.rpc(),
             Self::Watch { .. } => "store.watch",
             Self::KeepAlive { .. } => "store.keep_alive",
             Self::Leases { .. } => "store.leases",
@@ -47,6 +53,7 @@ impl Traced for KvRequest {
             Self::Quotas { .. } => "store.quotas",
             Self::Permissions { .. } => "store.permissions",
             Self::Settings {} => "store.settings",
+            Self::Trace { .. } => "store.trace",
             Self::Shard { .. } => "shard.status",
             Self::ReadShards { .. } => "shard.read",
             Self::Pause { .. } => "shard.pause",
@@ -391,6 +398,7 @@ impl Traced for RegistryRequest {
             Self::Activate { .. } => "registry.activate",
             Self::ReportLive { .. } => "registry.report_live",
             Self::Settings {} => "registry.settings",
+            Self::Trace { .. } => "registry.trace",
             Self::Set { .. } => "registry.set",
             Self::Admin { .. } => "registry.admin",
             Self::Status {} => "registry.status",
@@ -424,7 +432,11 @@ impl Traced for RegistryRequest {
             }
             Self::CheckIn { node } => out.field("node", node),
             Self::Admin { command } => out.field("command", format!("{command:?}")),
-            Self::Nodes {} | Self::Coordinator {} | Self::Settings {} | Self::Status {} => out,
+            Self::Nodes {}
+            | Self::Coordinator {}
+            | Self::Settings {}
+            | Self::Status {}
+            | Self::Trace { .. } => out,
         }
     }
 }

@@ -69,7 +69,7 @@ export const urlParameters = () => new URLSearchParams(location.hash.split('?')[
 
 // Sends an HTTP request. On failure, throws an error with the HTTP `status`, which is missing if there was no response.
 export async function call(path, options) {
-  const answer = await fetch(path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
+  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options })
   if (answer.ok) return answer
   // An error response from a proxy may not be JSON.
   const problem = await answer.json().catch(() => ({ detail: answer.statusText }))

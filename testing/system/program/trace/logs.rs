@@ -22,10 +22,10 @@ pub(crate) fn read(dir: &Path) -> BTreeMap<String, Vec<Event>> {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let Some(host) = name.strip_suffix(".govec") else { continue };
         let text = std::fs::read_to_string(&path).unwrap();
-        let lines: Vec<&str> = text.lines().collect();
-        assert!(text.ends_with('\n') && lines.len().is_multiple_of(2), "{name} is torn");
+        // `kill -9` can end a write at a page boundary. No other process knows of the events in that write.
+        let lines: Vec<&str> = text.rsplit_once('\n').unwrap().0.lines().collect();
         let event = |pair: &[&str]| event(host, pair[0], pair[1]);
-        logs.insert(host.to_owned(), lines.chunks(2).map(event).collect());
+        logs.insert(host.to_owned(), lines.chunks_exact(2).map(event).collect());
     }
     logs
 }

@@ -2,6 +2,7 @@
 //! everything that `quorate trace` makes of them: merged trace, ShiViz log, explanations, page.
 
 mod logs;
+mod running;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -77,7 +78,12 @@ fn kill_two(dir: &Path, answers: &AtomicUsize) -> BTreeSet<String> {
     let mut killed = Vec::new();
     for _ in 0..2 {
         wait_for_progress();
-        let coordinator = status(dir)["coordinator"].as_u64().unwrap();
+        let mut coordinator = None;
+        wait_until("the status has a coordinator", || {
+            coordinator = status(dir)["coordinator"].as_u64();
+            coordinator.is_some()
+        });
+        let coordinator = coordinator.unwrap();
         let victim = match killed.is_empty() {
             true => coordinator,
             false => (1..=4).find(|node| *node != coordinator && !killed.contains(node)).unwrap(),
@@ -86,13 +92,13 @@ fn kill_two(dir: &Path, answers: &AtomicUsize) -> BTreeSet<String> {
         killed.push(victim);
         let is_member = || {
             let members = status(dir)["members"].clone();
-            members.as_array().unwrap().iter().any(|member| *member == json!(victim))
+            members.as_array().filter(|all| !all.is_empty()).map(|all| all.contains(&json!(victim)))
         };
-        wait_until("it is evicted", || !is_member());
+        wait_until("it is evicted", || is_member() == Some(false));
         wait_for_progress();
         run_ok(dir, &["up", "restart", &victim.to_string()]);
         // Only one node may be down at a time.
-        wait_until("it is a member again", is_member);
+        wait_until("it is a member again", || is_member() == Some(true));
     }
     wait_for_progress();
     killed.iter().map(|node| format!("n{node}.1")).collect()
@@ -170,7 +176,8 @@ fn the_merged_trace_is_valid_for_chrome() {
     let merged: Json = serde_json::from_str(&merged).unwrap();
     let named = |event: &&Json| event["ph"] == "b" || event["ph"] == "B";
     let spans = merged["traceEvents"].as_array().unwrap().iter().filter(named);
-    let names: BTreeSet<_> = spans.map(|event| event["name"].as_str().unwrap()).collect();
+    let names: BTreeSet<_> =
+        spans.map(|event| event["name"].as_str().unwrap().rsplit(": ").next().unwrap()).collect();
     let expected = BTreeSet::from([
         "append",
         "apply",
@@ -240,9 +247,8 @@ fn explain_and_why_describe_requests_and_elections() {
     }
     assert!(slow.contains(" syncing the log on n") || slow.contains(" processing on n"), "{slow}");
 
-    let none = quorate(run.dir(), &["trace", "why", "traces/n1.1.govec"]).output().unwrap();
+    let none = quorate(run.dir(), &["trace", "why", "traces", "--key", "none"]).output().unwrap();
     assert_eq!(none.status.code(), Some(1), "{}", stderr(&none));
-    assert!(stderr(&none).contains("the client also runs with --trace"), "{}", stderr(&none));
 
     let args = ["trace", "explain", "traces", "--key", "nobody's"];
     let none = quorate(run.dir(), &args).output().unwrap();
@@ -293,14 +299,14 @@ fn the_page_shows_a_real_run() {
     let page = std::fs::read_to_string(run.dir().join("page.html")).unwrap();
     let (_, document) = page.split_once("id=\"data\">").unwrap();
     let document: Json = serde_json::from_str(document.split_once("</script>").unwrap().0).unwrap();
-    let shown = stage.browser.open(&run.dir().join("page.html"), "#theme=light");
+    let shown = stage.browser.open(&run.dir().join("page.html"), "#theme=light&chapter=none");
     let events = document["events"]["at"].as_array().unwrap().len();
     assert_eq!(shown["events"], events);
 
     // The page begins with a list of incidents. A click selects the event.
     let timeline = stage.run("document.getElementById('timeline').textContent");
     let timeline = timeline.as_str().unwrap();
-    for part in ["write own/1", "was killed", " took over from n"] {
+    for part in ["write ", "was killed", " took over from n"] {
         assert!(timeline.contains(part), "no {part} in {timeline}");
     }
     stage.run("document.querySelector('#timeline [data-goto]').click()");
@@ -368,6 +374,9 @@ fn check_background_and_requests(stage: &mut Stage, events: usize) {
     stage.until(
         "quorate.state().window[1] - quorate.state().window[0] < (whole[1] - whole[0]) * 0.9",
     );
+    let diagram = stage.run("document.querySelector('.sequence').textContent");
+    assert!(diagram.as_str().unwrap().contains("syncs to disk"), "{diagram}");
+    stage.run("document.getElementById('to-whole').click()");
 }
 
 /// Saves the screenshots for the documentation.

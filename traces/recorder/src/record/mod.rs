@@ -16,17 +16,19 @@
 
 mod fields;
 mod local_clock;
+mod output;
 mod rotation;
 mod time;
 
 use std::cell::Cell;
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use fields::{EVENT_BYTES_MAX, Fields};
+pub use output::Buffer;
+pub(crate) use output::Output;
 pub use rotation::{Bounds, TraceError};
 pub use time::Time;
 
@@ -63,6 +65,8 @@ pub struct ProcessIdentity {
     pub cluster: Option<String>,
     /// The name of the process in the cluster, if it has one, such as `n3`.
     pub node: Option<String>,
+    /// Whether the log begins and ends while the process runs.
+    pub is_excerpt: bool,
 }
 
 /// Options of a [`Recorder`].
@@ -110,8 +114,9 @@ struct State {
 }
 
 struct Files {
-    parts: RotatedFiles,
-    file: File,
+    /// `None` for a log in memory.
+    parts: Option<RotatedFiles>,
+    file: Output,
     bytes: u64,
     /// An empty buffer. A flush swaps it with the full buffer, which avoids allocating a new one.
     spare: Vec<u8>,
@@ -147,6 +152,29 @@ impl Recorder {
     ) -> Result<Self, TraceError> {
         let (host, file) = rotation::claim(dir, name, LOG_EXTENSION)?;
         let parts = RotatedFiles::new(dir, &host, LOG_EXTENSION, options.bounds);
+        let recorder = Self::new(host, (Some(parts), Output::File(file)), identity, options, time);
+        // Write now, so that a full disk makes the start fail.
+        if let Err(why) = recorder.0.try_flush() {
+            recorder.0.stopped.store(true, Ordering::Relaxed);
+            // Report the directory as the path, because `why` already includes the file name.
+            return Err(TraceError::Unwritable { path: dir.to_owned(), why });
+        }
+        Ok(recorder)
+    }
+
+    /// Creates a log that never waits for a disk. It stops if the buffer's reader falls too far behind.
+    #[must_use]
+    pub fn in_memory(host: Host, buffer: Buffer, identity: ProcessIdentity) -> Self {
+        Self::new(host, (None, Output::Memory(buffer)), identity, Options::default(), Time::start())
+    }
+
+    fn new(
+        host: Host,
+        (parts, file): (Option<RotatedFiles>, Output),
+        identity: ProcessIdentity,
+        options: Options,
+        time: Time,
+    ) -> Self {
         let recorder = Self(Arc::new(Shared {
             host: host.clone(),
             level: options.level,
@@ -157,13 +185,7 @@ impl Recorder {
             state: Mutex::new(State { clock: LocalClock::new(host), buffer: Vec::new(), identity }),
         }));
         recorder.0.append_identity("start", &mut recorder.0.state.lock());
-        // Write now, so that a full disk makes the start fail.
-        if let Err(why) = recorder.0.try_flush() {
-            recorder.0.stopped.store(true, Ordering::Relaxed);
-            // Report the directory as the path, because `why` already includes the file name.
-            return Err(TraceError::Unwritable { path: dir.to_owned(), why });
-        }
-        Ok(recorder)
+        recorder
     }
 
     /// The name of the process in all clocks.
@@ -175,7 +197,7 @@ impl Recorder {
     /// The current file.
     #[must_use]
     pub fn file(&self) -> PathBuf {
-        self.0.files.lock().parts.path()
+        self.0.files.lock().path()
     }
 
     /// Whether local events of this level are recorded.
@@ -343,6 +365,9 @@ impl Shared {
                 out.field(name, value);
             }
         }
+        if identity.is_excerpt {
+            out.field("excerpt", true);
+        }
         out.field("pid", std::process::id());
         for (name, file) in
             [("machine", "/proc/sys/kernel/hostname"), ("boot", "/proc/sys/kernel/random/boot_id")]
@@ -373,11 +398,13 @@ impl Shared {
     fn try_flush(&self) -> io::Result<()> {
         let mut files = self.files.lock();
         self.write_buffer(&mut files)?;
-        if self.is_stopped() || !files.parts.is_full(files.bytes) {
+        let bytes = files.bytes;
+        let Some(parts) = files.parts.as_mut().filter(|it| it.is_full(bytes) && !self.is_stopped())
+        else {
             return Ok(());
-        }
+        };
         // Creating the next file and removing the oldest can be slow: do it before locking `state`.
-        let next = files.parts.rotate()?;
+        let next = Output::File(parts.rotate()?);
         // Write the events that were recorded during the rotation to the old file, because the new file must start with
         // the process's identity.
         let mut state = self.state.lock();
@@ -424,18 +451,23 @@ impl Drop for Shared {
 }
 
 impl Files {
+    fn path(&self) -> PathBuf {
+        self.parts.as_ref().map(RotatedFiles::path).unwrap_or_default()
+    }
+
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.is_empty() {
             return Ok(());
         }
         let written = self.file.write_all(bytes);
-        match &written {
-            Ok(()) => self.bytes += bytes.len() as u64,
+        match (&written, &self.file) {
+            (Ok(()), _) => self.bytes += bytes.len() as u64,
             // Truncate the file to remove a partly written event. If the truncation fails, readers skip that event.
-            Err(_) => drop(self.file.set_len(self.bytes)),
+            (Err(_), Output::File(file)) => drop(file.set_len(self.bytes)),
+            (Err(_), Output::Memory(_)) => {}
         }
         written.map_err(|error| {
-            let path = self.parts.path();
+            let path = self.path();
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         })
     }

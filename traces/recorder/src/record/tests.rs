@@ -133,8 +133,8 @@ fn a_full_disk_ends_the_log_and_is_reported_once() {
     });
     let recorder =
         start(dir.path(), "n", Options { on_error: Some(on_error), ..Options::default() });
-    let full = File::options().write(true).open("/dev/full").unwrap();
-    recorder.0.files.lock().file = full;
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    recorder.0.files.lock().file = Output::File(full);
     assert!(recorder.prepare_send(Level::Debug, "send", |_| ()).is_some());
     for _ in 0..3 {
         recorder.local_event(Level::Info, "step", |_| ());

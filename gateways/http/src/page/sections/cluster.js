@@ -2,7 +2,7 @@
 
 import { chart } from '../chart.js'
 import { nameOf, picture, stateOf } from '../picture.js'
-import { bytes, card, count, duration, empty, fill, h, number, pill, revisionOf, table, time } from '../ui.js'
+import { bytes, call, card, count, duration, empty, fill, h, number, pill, revisionOf, table, time } from '../ui.js'
 
 const SLOW_MAX = 3
 const OBSERVER_TONES = { following: 'good', 'catching up': 'warn', behind: 'warn', silent: 'bad' }
@@ -23,6 +23,26 @@ function rangeButtons(initial) {
   return h('div.ranges', { role: 'group', 'aria-label': 'Time range' }, buttons)
 }
 
+// The button that records a trace of all machines, and saves it.
+function recorder() {
+  const state = h('span', { role: 'status' })
+  const button = h('button', { id: 'record', async onclick() {
+    button.disabled = true
+    state.textContent = ' Recording for 10 seconds…'
+    try {
+      const answer = await call('api/trace', { method: 'POST', signal: AbortSignal.timeout(60_000) })
+      const href = URL.createObjectURL(await answer.blob())
+      h('a', { href, download: 'timeline.html' }).click()
+      URL.revokeObjectURL(href)
+      state.textContent = ' Open timeline.html from your downloads.'
+    } catch (error) {
+      state.textContent = ' ' + error.message
+    }
+    button.disabled = false
+  } }, 'Record a timeline')
+  return h('p.note', button, state)
+}
+
 function open(root, parameters) {
   const drawing = h('div'), summary = h('div.summary'), machines = h('div')
   const events = h('ul.list', { id: 'events' }), slow = h('ul.list')
@@ -35,7 +55,7 @@ function open(root, parameters) {
     h('section.card.hero', summary, h('figure', drawing, legend)), card('Recent events', events),
     h('section.card.wide.load', h('div.head', h('h2', 'Load'), rangeButtons(parameters.get('range'))), rates.element, times.element),
     card('Machines', machines),
-    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow), shards, observers)
+    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow, recorder()), shards, observers)
   return cluster => {
     fill(drawing, picture(cluster))
     fill(summary, cluster.only_observers ? summarizeObserver(cluster) : summarize(cluster))
