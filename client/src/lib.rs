@@ -32,6 +32,7 @@ pub mod connection;
 mod results;
 mod address;
 mod time;
+mod times;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};

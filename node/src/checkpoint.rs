@@ -132,7 +132,7 @@ pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result
     let ops = reconcile(log.meta(), log.epochs(), applied);
     let needs_snapshot = ops.is_none();
     if let Some(ops) = ops.filter(|ops| !ops.is_empty()) {
-        tracing::info!(?ops, "the log was adjusted to the checkpoint");
+        tracing::debug!(?ops, "the log was adjusted to the checkpoint");
         log.write(&ops)?;
     }
     let log = LogState { meta: *log.meta(), epochs: log.epochs().clone() };

@@ -16,6 +16,7 @@ use quorate_transport::admission::limits::REQUESTS_IN_FLIGHT_MAX;
 use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::stub::{self, Context, RpcError, wrap_error};
 use quorate_transport::sync::{Mutex, essential};
+use quorate_transport::wire::trace_context::{Traced as _, Wait, recording};
 use quorate_transport::{Credentials, KnownCluster, boxed};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -29,6 +30,7 @@ use crate::error::{ADDRESSES_MAX, ConnectError, Error};
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after, millis, time_left};
+use crate::times;
 
 /// A connection to one cluster. All clones share the connection, which closes when the last clone is dropped.
 ///
@@ -157,9 +159,13 @@ impl Connection {
         delivery: Delivery,
         deadline: Instant,
     ) -> Result<Applied, Error> {
+        let began = times::begin();
         let _slot = acquire(&self.0.slots, deadline).await?;
         match self.run(Request::Change { command, user, delivery }, deadline).await? {
-            Outcome::Applied(applied) => Ok(applied),
+            Outcome::Applied(applied, timing) => {
+                times::note(began, timing, applied.2);
+                Ok(applied)
+            }
             _ => unreachable!("each kind of request has its own outcome"),
         }
     }
@@ -231,6 +237,13 @@ impl Connection {
         self.0.core.lock().nodes().iter().map(|(node, at)| (*node, at.clone())).collect()
     }
 
+    /// Returns the address that the last discovery waited for, and for how much longer than for the first response.
+    #[must_use]
+    pub fn slowest_address(&self) -> Option<(Address, Duration)> {
+        let (address, late) = self.0.core.lock().slowest_address()?;
+        Some((address, Duration::from_millis(late.0)))
+    }
+
     /// Whether all given addresses are known to be those of nodes or observers.
     #[must_use]
     pub fn has_only_nodes(&self) -> bool {
@@ -252,6 +265,7 @@ impl Connection {
     #[boxed]
     async fn run(&self, request: Request, deadline: Instant) -> Result<Outcome, Error> {
         let id = RequestId(self.0.last_id.fetch_add(1, Ordering::Relaxed));
+        let wait = if recording() == 0 { None } else { begin_wait(&request) };
         let (reply, outcome) = oneshot::channel();
         let order = Order::Begin { id, request: Box::new(request), deadline, reply };
         // If the shell has ended, `reply` is dropped.
@@ -260,8 +274,26 @@ impl Connection {
         // The shell replies to every request that it has started, even when the shell is dropped.
         let outcome = outcome.await.unwrap_or_else(|_| Err(stopped(None)));
         guard.id = None;
+        if let Some(wait) = wait {
+            let failure = outcome.as_ref().err().filter(|it| !matches!(it, Error::Failed(_)));
+            wait.end(failure.map(ToString::to_string));
+        }
         outcome
     }
+}
+
+/// Starts to time a request for a trace, unless it is meant to wait.
+#[cold]
+fn begin_wait(request: &Request) -> Option<Box<Wait>> {
+    Some(Box::new(match request {
+        Request::Change { command, .. } => Wait::begin(command.rpc(), command.first_key()),
+        Request::Read { read, .. } => Wait::begin("read", read.txn.first_key()),
+        Request::Token => Wait::begin("token", None),
+        Request::Discover { .. } | Request::Call { request: KvRequest::Watch { .. }, .. } => {
+            return None;
+        }
+        Request::Call { request, .. } => Wait::begin(request.rpc(), None),
+    }))
 }
 
 /// Cancels a request when its caller stops waiting, so that it is not retried.

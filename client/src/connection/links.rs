@@ -218,6 +218,10 @@ impl Links {
         let mut found = match process.discovery.as_ref().filter(|_| own.is_none()) {
             Some(discovery) => discovery.find(is_node, deadline).await,
             None => {
+                // This node may be the next coordinator, and a gateway's requests have a connection of their own.
+                if self.home.is_some() && own.is_none() {
+                    process.node.open();
+                }
                 // A node outside this process must prove that it belongs to our cluster before it receives the query.
                 let cluster =
                     own.and(self.home.as_ref()).map_or_else(|| self.cluster(), KnownCluster::id);
@@ -240,6 +244,16 @@ impl Links {
             Failure::NotSent(why) if Instant::now() >= deadline => Failure::Silent(why),
             failure => failure,
         })
+    }
+
+    pub(super) fn failure_of(&self, error: &CallError) -> Failure {
+        if let CallError::Rejected(ConnectError::Revoked) = error
+            && let Some(tls) = &self.credentials.tls
+            && let Some(user) = tls.owner().name().cloned()
+        {
+            return Failure::Refused(Denial::LoginEnded { user }.into());
+        }
+        failure_of(error)
     }
 
     /// Returns the cluster at a given address, if it is a successor of ours.
@@ -456,7 +470,7 @@ pub fn failure_of(error: &CallError) -> Failure {
         CallError::Rejected(ConnectError::WrongPassword) => {
             Failure::Refused(Denial::WrongPassword.into())
         }
-        // A revoked certificate is rejected during the handshake only if it has root's permissions.
+        // The servers mostly revoke certificates with root's permissions. `Links::failure_of` knows the user.
         CallError::Rejected(ConnectError::Revoked) => {
             Failure::Refused(Denial::LoginEnded { user: Name::root() }.into())
         }

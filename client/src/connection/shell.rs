@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{Span, debug_span};
 
 use super::core::{Address, CallId, Core, Effect, Event, Outcome, Request, RequestId};
-use super::links::{Links, NodeLink, failure_of};
+use super::links::{Links, NodeLink};
 use crate::error::Error;
 
 /// The maximum number of orders, and of call outcomes, that are handled before the shell yields to other tasks.
@@ -184,7 +184,7 @@ impl Shell {
             }
             Effect::Identify(cluster) => self.links.set_cluster(cluster),
             Effect::Finish(id, outcome) => {
-                if let Ok(Outcome::Applied((entry_id, _, by))) = &outcome
+                if let Ok(Outcome::Applied((entry_id, _, by), _)) = &outcome
                     && let Some(own) = self.links.own_node()
                 {
                     own.note_committed(*entry_id, *by);
@@ -212,10 +212,11 @@ impl Shell {
         let (abort, registration) = AbortHandle::new_pair();
         let abandoned = link.abandoned_connections();
         caller.calls.push(Call { id, link: link.clone(), abandoned, abort });
+        let links = Arc::clone(&self.links);
         let call = async move {
             let timeout = deadline.saturating_duration_since(Instant::now());
             let answer = link.call(request, timeout).await;
-            Event::Answered(id, answer.map_err(|error| failure_of(&error)))
+            Event::Answered(id, answer.map_err(|error| links.failure_of(&error)))
         };
         self.in_flight.push(Box::pin(Abortable::new(call, registration).map(Result::ok)));
     }

@@ -51,3 +51,4 @@ pub use quorate_transport::{Credentials, Login, Tls, TlsError};
 
 pub use crate::results::{Applied, Committed, QueryResult};
 pub use crate::shards::core::Cut;
+pub use crate::times::{Times, timed};

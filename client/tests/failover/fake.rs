@@ -187,7 +187,11 @@ pub(crate) fn applied(index: u64) -> Do<KvResponse> {
     let entry_id = EntryId::new(1, index);
     let results = vec![OperationResult::Put { previous: None }];
     let answer = Answer::Txn(TxnResult { revision: Revision(index), succeeded: true, results });
-    Do::Answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }))
+    Do::Answer(KvResponse::Change(ChangeReply::Applied {
+        entry_id,
+        answer,
+        timing: Default::default(),
+    }))
 }
 
 pub(crate) fn refused(refused: Refused) -> Do<KvResponse> {

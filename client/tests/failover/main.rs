@@ -220,7 +220,11 @@ async fn an_answer_of_the_wrong_type_leaves_the_outcome_unknown() {
         0 => {
             let entry_id = EntryId::new(1, 7);
             let answer = Answer::Done;
-            Do::Answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }))
+            Do::Answer(KvResponse::Change(ChangeReply::Applied {
+                entry_id,
+                answer,
+                timing: Default::default(),
+            }))
         }
         _ => applied(8),
     })

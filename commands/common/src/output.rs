@@ -224,8 +224,8 @@ impl quorate_admin::Progress for Terminal {
         print_message(text);
     }
 
-    fn keys_written(&self, done: u64, all: u64) {
-        progress_bar(done, all, "keys");
+    fn count(&self, done: u64, all: u64, what: &str) {
+        progress_bar(done, all, what);
     }
 }
 

@@ -124,7 +124,7 @@ settings! {
     value_pattern: String = String::new(), Pattern();
 
     /// The maximum size of a key.
-    key_bytes_max: u64 = 1 << 10, Size(1, KEY_BYTES_LIMIT);
+    key_bytes_max: u64 = 8 << 10, Size(1, KEY_BYTES_LIMIT);
 
     /// The maximum size of a value.
     value_bytes_max: u64 = 3 << 19, Size(1, VALUE_BYTES_LIMIT);

@@ -114,7 +114,7 @@ fn head(append: &Append) -> String {
 
 fn reply(reply: &KvResponse) -> String {
     match reply {
-        KvResponse::Change(ChangeReply::Applied { entry_id, answer }) => {
+        KvResponse::Change(ChangeReply::Applied { entry_id, answer, .. }) => {
             format!("applied {entry_id} {}", print::answer(answer))
         }
         KvResponse::Change(ChangeReply::Unknown) => "unknown".to_owned(),

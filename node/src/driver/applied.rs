@@ -26,7 +26,8 @@ impl Driver {
         };
         let position = store.position();
         let before = read.after.and_then(|after| log.id_at(after).zip(store.fingerprint_at(after)));
-        let answer = Applied { position, before, entries: None };
+        let period = read.after.and_then(|after| store.period_of(after));
+        let answer = Applied { position, before, period, entries: None };
         if let Some(kept) = read.keep_after.and_then(|index| log.id_at(index)) {
             self.transfers.archived = Some((kept, self.now));
         }

@@ -124,7 +124,7 @@ impl Driver {
             CheckpointReply::Done { at, copied: None } => {
                 if let Some((snapshot, _)) = self.checkpoints.saving.take() {
                     self.close(snapshot);
-                    tracing::info!(%at, "saved a checkpoint");
+                    tracing::info!(entry = at.index.0, "saved a checkpoint");
                     self.work.push_back(QueuedEvent::Node(Event::Checkpointed(at)));
                 }
             }

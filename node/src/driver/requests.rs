@@ -14,6 +14,7 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::trace::TraceReply;
 use quorate_protocol::time::Moment;
 use quorate_store::{Action, Lease, Store};
 
@@ -141,6 +142,8 @@ impl Driver {
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
             // The shell fills in the metrics.
             KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
+            // The shell answers this call.
+            KvRequest::Trace { .. } => KvResponse::Trace(TraceReply::Later),
         };
         self.answer(call, Response::Kv(response));
     }

@@ -7,6 +7,7 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
+use quorate_protocol::rpc::trace::TraceReply;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallFailed, Driver, Output, Purpose};
@@ -81,6 +82,8 @@ impl Driver {
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
             // The shell fills in the metrics.
             KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
+            // The shell answers this call.
+            KvRequest::Trace { .. } => KvResponse::Trace(TraceReply::Later),
         };
         self.out.answer(call, response);
     }

@@ -234,9 +234,11 @@ impl Runner {
         let (_, purpose) = self.forwarded.pop_front().ok_or("nothing was forwarded")?;
         let reply = |reply| Ok(SourceResponse::Forward(Box::new(KvResponse::Change(reply))));
         let answer = match outcome {
-            "applied" => {
-                reply(ChangeReply::Applied { entry_id: EntryId::new(1, 9), answer: Answer::Done })
-            }
+            "applied" => reply(ChangeReply::Applied {
+                entry_id: EntryId::new(1, 9),
+                answer: Answer::Done,
+                timing: Default::default(),
+            }),
             "other" => reply(ChangeReply::Refused(Refused::NotCoordinator { hint: None })),
             "unsent" => Err(unsent()),
             "lose" => Err(lost()),

@@ -15,6 +15,7 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::rpc::source::SourceResponse;
+use quorate_protocol::rpc::trace::{TraceFetch, TraceReply};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use quorate_store::{Action, Store};
@@ -24,6 +25,7 @@ use quorate_transport::admission::audit::Origin;
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::limits::limits;
 use quorate_transport::listen::own_node::ShardsReadCall;
+use quorate_transport::listen::recording;
 use quorate_transport::{KnownCluster, OwnNode, Responder};
 
 use super::Config;
@@ -129,6 +131,7 @@ pub(super) struct ClientCall {
     author: Author,
     /// The text to write to the audit log if the request is applied.
     audited: Option<String>,
+    fetch: Option<Box<TraceFetch>>,
     _charge: Option<(Arc<Account>, Held)>,
 }
 
@@ -182,8 +185,8 @@ impl Clients {
         if !self.may_be_shard && makes_shard(request) {
             let why = "this machine was built without the shards layer, so it cannot be a shard"
                 .to_owned();
-            let refusal = KvResponse::Change(ChangeReply::Refused(Refused::Invalid { why }));
-            meter.answered(asked, &refusal);
+            let mut refusal = KvResponse::Change(ChangeReply::Refused(Refused::Invalid { why }));
+            meter.answered(asked, &mut refusal);
             caller.send(refusal);
             return None;
         }
@@ -195,9 +198,9 @@ impl Clients {
             let urgency = if is_renewal { Urgency::Urgent } else { Urgency::Ordinary };
             charge = account.run(bytes.max(limits().call_bytes), urgency).map(|it| (account, it));
             if charge.is_none()
-                && let Some(refusal) = request.refusal(Refused::Busy)
+                && let Some(mut refusal) = request.refusal(Refused::Busy)
             {
-                meter.answered(asked, &refusal);
+                meter.answered(asked, &mut refusal);
                 caller.send(refusal);
                 return None;
             }
@@ -215,6 +218,10 @@ impl Clients {
             asked,
             author: author.clone(),
             audited: audited(request),
+            fetch: match request {
+                KvRequest::Trace { fetch, .. } => Some(Box::new(fetch.clone())),
+                _ => None,
+            },
             _charge: charge,
         })
     }
@@ -226,16 +233,26 @@ impl Clients {
         host: &impl Host,
         meter: &mut Meter,
     ) {
-        let ClientCall { caller, asked, author: Author { who, via }, audited, .. } = call;
+        let ClientCall { caller, asked, author: Author { who, via }, audited, fetch, .. } = call;
         if via == Via::Direct && who != Principal::Machine {
             response.use_public_addresses(host.nodes());
         }
         match &mut response {
             KvResponse::Status(status) => self.complete(status, host, meter),
-            KvResponse::Metrics(metrics) if may_see_metrics(host, &who) => {
+            KvResponse::Metrics(metrics) if is_administrator(host, &who) => {
                 **metrics =
                     meter.results(host.store(), host.watchers(), host.state_room(), &self.data);
             }
+            KvResponse::Trace(reply) => match fetch {
+                Some(fetch) if is_administrator(host, &who) && who != Principal::Observer => {
+                    *reply = recording::fetch(&fetch, &who);
+                }
+                _ if host.caught_up_store().is_none() => {}
+                _ => {
+                    *reply =
+                        TraceReply::Refused("permission denied; log in as an administrator".into());
+                }
+            },
             KvResponse::Change(ChangeReply::Applied { answer: Answer::Txn(_), .. }) => {
                 if let Some(what) = audited {
                     audit::change(caller.origin(), &who, "changed", &what);
@@ -243,7 +260,7 @@ impl Clients {
             }
             _ => {}
         }
-        meter.answered(asked, &response);
+        meter.answered(asked, &mut response);
         let Some(Refused::Denied(denial)) = response.refused() else {
             return caller.send(response);
         };
@@ -276,6 +293,7 @@ impl Clients {
             has_caught_up: host.caught_up_store().is_some(),
             disk_free_bytes: free_bytes(&self.data),
             log_write_us: meter.recent_log_write_us(),
+            member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),
         };
         status.findings = self.own.progress().findings(&self.cluster);
@@ -305,7 +323,7 @@ fn makes_shard(request: &KvRequest) -> bool {
     )
 }
 
-fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {
+fn is_administrator(host: &impl Host, who: &Principal) -> bool {
     match host.caught_up_store() {
         Some(store) => store.authorize(who, Action::Administer).is_ok(),
         None => *who == Principal::Machine,

@@ -1,6 +1,9 @@
 //! The findings of a node or an observer about itself.
 
+use std::time::Duration;
+
 use quorate_protocol::finding::{Finding, kinds};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::BUCKETS_US;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::settings::Settings;
@@ -21,6 +24,8 @@ pub(super) struct Facts {
     pub(super) disk_free_bytes: Option<u64>,
     /// The 99th percentile of the recent log writes.
     pub(super) log_write_us: Option<u64>,
+    /// For the coordinator, the shortest recent time in which each member acknowledged a batch.
+    pub(super) member_times: Vec<(NodeId, Duration)>,
     /// The reason why an observer's calls do not reach the coordinator.
     pub(super) cannot_forward: Option<String>,
 }
@@ -37,6 +42,7 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
     [suspended.or_else(|| standing(status, facts)), store(status)]
         .into_iter()
         .chain(disk)
+        .chain([slow_members(settings, facts)])
         .flatten()
         .collect()
 }
@@ -84,6 +90,15 @@ fn slow_disk(settings: &Settings, facts: &Facts) -> Option<Finding> {
     let or_more = if Some(&us) == BUCKETS_US.last() { " or more" } else { "" };
     let what = format!("the disk is slow: p99 write latency is {} ms{or_more}", us / 1_000);
     Some(kinds::DISK_SLOW.found(what))
+}
+
+fn slow_members(settings: &Settings, facts: &Facts) -> Option<Finding> {
+    let slow =
+        facts.member_times.iter().filter(|(_, took)| *took * 4 > settings.suspect_after_ms.into());
+    let each: Vec<_> = slow
+        .map(|(node, took)| format!("{node} needs {} ms or more for every write", took.as_millis()))
+        .collect();
+    (!each.is_empty()).then(|| kinds::MEMBER_SLOW.found(each.join(", and ")))
 }
 
 fn low_disk(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Option<Finding> {

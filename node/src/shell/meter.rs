@@ -9,7 +9,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{Counts, Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, Refused, Timing};
 use quorate_store::Store;
 use quorate_transport::Traced as _;
 use quorate_transport::admission::limits::limits;
@@ -24,6 +24,9 @@ const SLOW_LASTS_MS: u64 = 600_000;
 
 /// A log write counts as recent for at least this long.
 const RECENT: Duration = Duration::from_secs(120);
+
+/// The number of batches in a row for which a member must be slow.
+const MEMBER_SAMPLES: usize = 8;
 
 /// The maximum number of characters that are shown of a key.
 const KEY_CHARS_MAX: usize = 48;
@@ -45,7 +48,17 @@ impl PendingRequest {
 struct Batch {
     last: EntryId,
     ordered: Instant,
-    committed: Option<Instant>,
+    /// When this node had the batch on its own disk.
+    synced: Option<Instant>,
+    /// When a majority had the batch, and the member that completed it.
+    committed: Option<(Instant, NodeId)>,
+}
+
+/// The times that a member has needed to acknowledge batches. One batch is timed at once.
+#[derive(Default)]
+struct MemberTimes {
+    timed: Option<(EntryId, Instant)>,
+    recent: VecDeque<(Instant, Duration)>,
 }
 
 /// The collected metrics, and the measurements in progress.
@@ -58,6 +71,9 @@ pub(super) struct Meter {
     /// The batches that still have unanswered changes, oldest first.
     batches: VecDeque<Batch>,
     log_writes: VecDeque<(Ticket, Instant)>,
+    members: BTreeMap<NodeId, MemberTimes>,
+    /// The member whose acknowledgement arrived last.
+    last_member: NodeId,
     apply_began: Option<Instant>,
     /// The log writes at the last two times that the recent ones were set aside, and the later of those times.
     earlier_log: ([Histogram; 2], Option<Instant>),
@@ -91,7 +107,43 @@ impl Meter {
         if self.batches.len() == TRACKED_MAX {
             self.batches.pop_front();
         }
-        self.batches.push_back(Batch { last, ordered: Instant::now(), committed: None });
+        self.batches.push_back(Batch {
+            last,
+            ordered: Instant::now(),
+            synced: None,
+            committed: None,
+        });
+    }
+
+    /// Records that the entries up to `last` were sent to another member.
+    pub(super) fn sent(&mut self, to: NodeId, last: EntryId) {
+        self.members.entry(to).or_default().timed.get_or_insert_with(|| (last, Instant::now()));
+    }
+
+    /// Records that a member has the entries up to `through` on disk.
+    pub(super) fn acknowledged(&mut self, member: NodeId, is_own: bool, through: EntryId) {
+        self.last_member = member;
+        if is_own {
+            let unsynced = self.batches.iter_mut().rev().take_while(|it| it.synced.is_none());
+            for batch in unsynced.filter(|it| it.last <= through) {
+                batch.synced = Some(Instant::now());
+            }
+        } else if let Some(times) = self.members.get_mut(&member)
+            && let Some((_, sent)) = times.timed.take_if(|(last, _)| *last <= through)
+        {
+            times.recent.truncate(MEMBER_SAMPLES - 1);
+            times.recent.push_front((sent, sent.elapsed()));
+        }
+    }
+
+    /// Returns the shortest of each member's last times, if the newest one is recent.
+    pub(super) fn best_member_times(&self) -> Vec<(NodeId, Duration)> {
+        let known = self.members.iter().filter(|(_, it)| {
+            it.recent.len() == MEMBER_SAMPLES && it.recent[0].0.elapsed() < RECENT
+        });
+        known
+            .filter_map(|(node, it)| Some((*node, it.recent.iter().map(|(_, took)| *took).min()?)))
+            .collect()
     }
 
     /// Records that all entries up to `through` are committed.
@@ -103,12 +155,13 @@ impl Meter {
             }
             let now = Instant::now();
             record(&mut self.meters.commit, now - batch.ordered);
-            batch.committed = Some(now);
+            batch.committed = Some((now, self.last_member));
         }
     }
 
     /// Stops measuring uncommitted batches: another coordinator may commit them much later.
     pub(super) fn stepped_down(&mut self) {
+        self.members.clear();
         self.batches.retain(|batch| batch.committed.is_some());
     }
 
@@ -161,8 +214,8 @@ impl Meter {
         }
     }
 
-    /// Records that a request was answered.
-    pub(super) fn answered(&mut self, asked: PendingRequest, response: &KvResponse) {
+    /// Records that a request was answered, and adds the times to the response to a change.
+    pub(super) fn answered(&mut self, asked: PendingRequest, response: &mut KvResponse) {
         *self.requests.entry((asked.what, outcome(response))).or_default() += 1;
         if let Some(why) = response.refused() {
             self.meters.refused += 1;
@@ -179,14 +232,26 @@ impl Meter {
         record(histogram, total);
         let mut queue = Duration::ZERO;
         let mut commit = Duration::ZERO;
-        if let KvResponse::Change(ChangeReply::Applied { entry_id, .. }) = response {
-            // Changes are answered in order. A retry reports the entry of its first attempt, so its phase timings are
-            // approximate.
+        if let KvResponse::Change(ChangeReply::Applied { entry_id, timing, .. }) = response {
+            // Changes are answered in order. A retry counts only the time since its own arrival.
             while self.batches.pop_front_if(|batch| batch.last < *entry_id).is_some() {}
-            if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.front() {
-                queue = ordered.saturating_duration_since(asked.at).min(total);
-                commit = committed.saturating_duration_since(*ordered).min(total - queue);
+            if let Some(Batch { ordered, synced, committed: Some((committed, last)), .. }) =
+                self.batches.front()
+                && *committed >= asked.at
+            {
+                let began = asked.at.max(*ordered);
+                queue = began - asked.at;
+                commit = *committed - began;
                 record(&mut self.meters.queue, queue);
+                let disk = synced.map_or(commit, |at| commit.min(at - began));
+                let short = |took: Duration| u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+                *timing = Timing {
+                    queue_us: short(queue),
+                    majority_us: short(commit),
+                    disk_us: short(disk),
+                    apply_us: short(total.saturating_sub(queue + commit)),
+                    last: *last,
+                };
             }
         }
         let slow = &self.meters.slow;

@@ -57,16 +57,18 @@ use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::rpc::registry::Registered;
+use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory, Registration};
 use quorate_transport::admission::limits::limits;
+use quorate_transport::dial::link::ELECTION_IDLE_MAX;
 use quorate_transport::listen::keeper::KeeperInbox;
+use quorate_transport::listen::recording;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::essential;
-use quorate_transport::wire::trace_context;
 use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -181,6 +183,7 @@ struct Node {
     server: Servers,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
+    voted_at: Option<Instant>,
     /// The connection to the source of the current or last snapshot transfer.
     source: Option<Link<BulkRequest, BulkResponse>>,
     /// The state uses more memory than this machine has available for it.
@@ -241,6 +244,7 @@ impl Process for Node {
             )?,
             server,
             links: BTreeMap::new(),
+            voted_at: None,
             source: None,
             is_short_of_memory: false,
             shell,
@@ -337,9 +341,7 @@ impl Node {
         let me = registered.node;
         let address = &self.driver.node().myself().address;
         tracing::info!(node = %me, %cluster, %address, "registered");
-        if let Some(recorder) = trace_context::recorder() {
-            recorder.record_identity(Some(&me.to_string()), &cluster.to_string());
-        }
+        recording::set_name(Some(&me.to_string()), &cluster.to_string());
         self.shell.config.cluster.set_id(cluster);
         self.shell.config.cluster.apply_settings(&registered.settings);
         self.drive(driver::Input::Registered(Box::new(registered)));
@@ -435,6 +437,9 @@ impl Node {
                 self.call_bulk(address, disk_id, request, then);
             }
             Output::AskServer(request) => {
+                if matches!(request, RegistryRequest::ReportCoordinator { .. }) {
+                    self.open_links();
+                }
                 let server = self.server.clone();
                 let inbox = self.shell.inbox.clone();
                 tokio::spawn(essential("a call to the server", async move {
@@ -478,6 +483,20 @@ impl Node {
             self.links.insert(to, link);
         }
         self.links.get(&to)
+    }
+
+    /// Connects to the other nodes during an election, which this node may win.
+    fn open_links(&mut self) {
+        if self.voted_at.replace(Instant::now()).is_none_or(|at| at.elapsed() > ELECTION_IDLE_MAX) {
+            self.links.clear();
+        }
+        let node = self.driver.node();
+        let others = node.nodes().keys().copied().filter(|it| Some(*it) != node.node());
+        for other in Vec::from_iter(others) {
+            if let Some(link) = self.link(other) {
+                link.open();
+            }
+        }
     }
 
     fn call(&mut self, to: NodeId, request: ReplicaRequest, then: CallPurpose) {

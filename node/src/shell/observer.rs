@@ -27,9 +27,9 @@ use quorate_protocol::view::{Directory, Registration, View};
 use quorate_store::Store;
 use quorate_transport::admission::limits::limits;
 use quorate_transport::dial::leader::RegistryLink;
+use quorate_transport::listen::recording;
 use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
-use quorate_transport::wire::trace_context;
 use quorate_transport::{
     Accepted, CallError, ConnectError, Link, OwnNode, Responder, Service, boxed,
 };
@@ -338,9 +338,8 @@ impl Observer {
             ..view.clone()
         };
         self.host.view = news.view.as_ref().map(alone);
-        if let Some((recorder, cluster)) = trace_context::recorder().zip(self.host.driver.cluster())
-        {
-            recorder.record_identity(Some(&me.to_string()), &cluster.to_string());
+        if let Some(cluster) = self.host.driver.cluster() {
+            recording::set_name(Some(&me.to_string()), &cluster.to_string());
         }
     }
 

@@ -91,14 +91,10 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
         );
     }
     let found = checkpoint::reconcile_log(&mut log, &state).map_err(failed)?;
-    let Recovered { applied, needs_snapshot, .. } = found;
-    tracing::info!(
-        checkpoint = %applied,
-        log_end = %log.epochs().last(),
-        needs_snapshot,
-        "opened the data directory; entries after the checkpoint are applied once the coordinator \
-         confirms them"
-    );
+    match log.epochs().last().index.0 {
+        0 => tracing::info!("the data directory has no entries yet"),
+        last => tracing::info!("opened the data directory, whose log ends at entry {last}"),
+    }
     Ok(Opened { directory, log, state, found })
 }
 

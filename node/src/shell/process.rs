@@ -170,7 +170,7 @@ impl<P: Process> Shell<P> {
             directory,
             pending_calls: BTreeMap::new(),
             next_call: 1,
-            timeline: Timeline::start(),
+            timeline: Timeline::default(),
             failed: None,
             saved: (0, 0),
         })

@@ -19,6 +19,7 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Change, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
+use quorate_protocol::rpc::replica::Appended;
 use quorate_transport::wire::trace_context;
 use tracing::Span;
 
@@ -30,10 +31,14 @@ use crate::driver::Probe;
 /// The maximum number of open spans of each kind. At the limit, no new spans are opened.
 const OPEN_SPANS_MAX: usize = 1 << 16;
 
+/// A larger batch says nothing about the speed of a member.
+const TIMED_BYTES_MAX: usize = 64 << 10;
+
 /// Observes the driver: writes log lines, measures, and keeps the open spans if the process is traced.
 #[derive(Default)]
 pub(super) struct Timeline {
-    on: bool,
+    /// The recording to which the open spans belong.
+    recording: u32,
     /// The spans from the arrival of a change until it is ordered.
     ordering: BTreeMap<TokenId, Span>,
     /// Changes that are not answered yet.
@@ -56,8 +61,8 @@ impl Probe for Timeline {
         }
         if let Event::Copied(outcome) = event {
             self.copy = None;
-            if let Some(snapshot) = outcome {
-                tracing::info!(%snapshot, "the state is copied: the snapshot transfer has finished");
+            if outcome.is_some() {
+                tracing::info!("the state is copied: the snapshot transfer has finished");
             }
         }
     }
@@ -76,8 +81,8 @@ impl Probe for Timeline {
             }
             Effect::Appointed(appointment) => {
                 let view = &appointment.view;
-                tracing::info!(%view, "appointed");
-                if self.on {
+                tracing::debug!(%view, "appointed");
+                if is_traced() {
                     let epoch = view.epoch;
                     self.takeover = Some(tracing::info_span!(parent: None, "takeover", %epoch));
                 }
@@ -86,7 +91,7 @@ impl Probe for Timeline {
             Effect::AskServer(RegistryRequest::ReportCoordinator { report })
                 if self.is_news(report.epoch, None) =>
             {
-                tracing::warn!(epoch = %report.epoch, vote = %report.vote, "the coordinator is silent");
+                tracing::warn!(epoch = report.epoch.0, vote = %report.vote, "the coordinator is silent");
             }
             Effect::ReportNode(_, report) if self.is_news(report.epoch, Some(report.silent)) => {
                 tracing::warn!(node = %report.silent, "a node is silent");
@@ -97,7 +102,16 @@ impl Probe for Timeline {
 
     fn coordinator(&mut self, core: &Coordinator, event: &CoordinatorEvent) {
         self.meter.committed(core.committed());
-        if !self.on {
+        if let CoordinatorEvent::Appended {
+            from, answer: Some(Appended::Held { last, .. }), ..
+        } = event
+        {
+            self.meter.acknowledged(*from, *from == core.me(), *last);
+        }
+        if self.recording != trace_context::recording() {
+            self.follow_recording(core);
+        }
+        if !is_traced() {
             return;
         }
         if let CoordinatorEvent::Change { call, change, .. } = event {
@@ -112,12 +126,17 @@ impl Probe for Timeline {
             && !append.batch.is_empty()
         {
             self.meter.ordered(*last);
-            if self.on {
+            if is_traced() {
                 self.ordered(&append.batch, *last);
             }
         }
         match effect {
-            CoordinatorEffect::Reply { call, reply: KvResponse::Change(_) } if self.on => {
+            CoordinatorEffect::Append { to, append, last, .. }
+                if *to != core.me() && (1..=TIMED_BYTES_MAX).contains(&append.batch.len()) =>
+            {
+                self.meter.sent(*to, *last);
+            }
+            CoordinatorEffect::Reply { call, reply: KvResponse::Change(_) } if is_traced() => {
                 self.answered(*call);
             }
             CoordinatorEffect::TransferFrom { to, order } if order.differs => {
@@ -127,15 +146,21 @@ impl Probe for Timeline {
                 tracing::info!(members = %proposal.members, "proposing other members");
             }
             CoordinatorEffect::AskServer(RegistryRequest::Resign { resignation }) => {
-                tracing::warn!(epoch = %resignation.epoch, leaving = resignation.leaving, "resigning");
+                tracing::warn!(
+                    epoch = resignation.epoch.0,
+                    "resigning: the registry will appoint a coordinator"
+                );
             }
-            CoordinatorEffect::Serving { epoch, barrier } => {
+            CoordinatorEffect::Serving { epoch, .. } => {
                 self.takeover = None;
-                tracing::info!(%epoch, %barrier, "serving");
+                tracing::info!(epoch = epoch.0, "serving: this node is the coordinator");
             }
             CoordinatorEffect::SteppedDown { epoch } => {
                 self.stepped_down();
-                tracing::info!(%epoch, "stepped down");
+                tracing::info!(
+                    epoch = epoch.0,
+                    "stepped down: this node is no longer the coordinator"
+                );
             }
             _ => {}
         }
@@ -143,7 +168,7 @@ impl Probe for Timeline {
 
     fn before_batch(&mut self, after: EntryId) {
         self.meter.apply_begins();
-        if self.on {
+        if is_traced() {
             self.apply = Some(tracing::debug_span!(parent: None, "apply", prev = %after));
         }
     }
@@ -156,9 +181,15 @@ impl Probe for Timeline {
 }
 
 impl Timeline {
-    /// A timeline that keeps spans if this process is traced.
-    pub(super) fn start() -> Self {
-        Self { on: trace_context::recorder().is_some(), ..Self::default() }
+    /// Called when a recording has begun or ended.
+    fn follow_recording(&mut self, core: &Coordinator) {
+        self.recording = trace_context::recording();
+        self.ordering.clear();
+        self.unanswered.clear();
+        self.committing.clear();
+        if core.is_serving() {
+            tracing::debug!("coordinating");
+        }
     }
 
     /// Whether this silent node has not been logged yet in this epoch.
@@ -219,4 +250,8 @@ impl Timeline {
         self.takeover = None;
         self.committing.clear();
     }
+}
+
+fn is_traced() -> bool {
+    trace_context::recording() != 0
 }

@@ -417,7 +417,8 @@ impl Core {
         let first = fit.iter().find(|node| !election.tried.contains(node));
         let followers: Members = fit.iter().take(MEMBERS_MAX - 1).collect();
         let members = first.and_then(|first| self.state.fill(&followers.with(first)));
-        let Some((first, members)) = first.zip(members) else {
+        let Some((first, members)) = first.zip(members).filter(|_| fit.len() >= self.first_nodes)
+        else {
             election.tried.clear();
             return self.ask_again(START_RETRY_INTERVAL);
         };

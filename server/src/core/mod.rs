@@ -121,6 +121,8 @@ pub struct Core {
     /// The id of the newest survey. Ids count up from the start time, so that late responses to an earlier core's
     /// surveys are ignored.
     last_survey: SurveyId,
+    /// The number of live nodes for which the first view waits.
+    first_nodes: usize,
 }
 
 impl Core {
@@ -147,7 +149,14 @@ impl Core {
             activation: None,
             failures: 0,
             last_survey: SurveyId(now.0),
+            first_nodes: 0,
         }
+    }
+
+    /// Makes a new cluster wait until this many nodes are alive.
+    #[must_use]
+    pub fn waiting_for_nodes(self, first_nodes: usize) -> Self {
+        Self { first_nodes, ..self }
     }
 
     /// The current state. Its newest changes may not be durable yet.
@@ -260,6 +269,8 @@ impl Core {
             Asked::Admin { command } => Answer::Admin(self.admin(command)),
             Asked::Status {} => Answer::Status(self.status()),
             Asked::CheckIn { node } => Answer::CheckIn(self.check_in(node)),
+            // The shell answers this call.
+            Asked::Trace { .. } => Answer::Trace(quorate_protocol::rpc::trace::TraceReply::Later),
         }
     }
 

@@ -255,7 +255,8 @@ impl Core {
         let may_start = |it: &Option<Fitness>| matches!(it, None | Some(Fitness::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
-        let has_machines = self.state.directory.values().any(Registration::delays_first_view);
+        let has_machines = self.first_nodes > 1
+            || self.state.directory.values().any(Registration::delays_first_view);
         if self.state.active.is_some() {
             // If another node's proposal is pending, no election is needed, because that node's takeover ends the old
             // epoch.

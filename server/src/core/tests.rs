@@ -524,6 +524,7 @@ fn describe(answer: &RegistryResponse) -> String {
         Answer::ProposeMembers(result) | Answer::Activate(result) => {
             or_error(result, ToString::to_string)
         }
+        Answer::Trace(reply) => format!("{reply:?}"),
         Answer::CheckIn(result) => {
             or_error(result, |it| format!("active {}", show(it.active.as_ref())))
         }

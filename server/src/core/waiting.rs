@@ -53,6 +53,7 @@ impl Core {
         let members = self.state.members();
         let copies = self.state.copies().needed(&members);
         if election.cause == Cause::Start {
+            let copies = copies.max(self.first_nodes);
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
             return format!("{who} to form the cluster: {answers}");

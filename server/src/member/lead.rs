@@ -194,7 +194,10 @@ impl RegistryMember {
         if lead.core.is_some() {
             self.core_step(CoreEvent::Persisted(ticket));
         } else {
-            lead.core = Some(Core::new(accepted.state.clone(), SeededRng::new(seed), now));
+            lead.core = Some(
+                Core::new(accepted.state.clone(), SeededRng::new(seed), now)
+                    .waiting_for_nodes(self.start.first_nodes),
+            );
             self.failures = 0;
             self.core_step(CoreEvent::Tick);
         }

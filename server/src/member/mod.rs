@@ -160,6 +160,8 @@ pub struct Start {
     pub servers: Vec<String>,
     /// The initial state of a new registry.
     pub new: State,
+    /// The number of nodes for which a new cluster waits before it accepts requests.
+    pub first_nodes: usize,
     /// The cluster of the node on the same machine. If set, no new cluster is founded.
     pub node_cluster: Option<ClusterId>,
     /// Whether a node runs on the same machine, at the next port.

@@ -53,6 +53,7 @@ impl World {
 
     fn start(&mut self, member: u32, of: u32) {
         let start = Start {
+            first_nodes: 1,
             record: self.disks[&member].clone(),
             address: address(member),
             servers: (1..=of).map(address).collect(),

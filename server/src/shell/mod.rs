@@ -20,6 +20,7 @@ mod node_calls;
 mod member_links;
 mod forward;
 mod serve;
+mod operator_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -30,16 +31,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Name, Principal};
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId};
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::registry::{
     Authority, RegistryError, RegistryRequest, RegistryResponse,
 };
+use quorate_protocol::rpc::trace::TraceReply;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_transport::admission::audit;
 use quorate_transport::listen::keeper::KeeperInbox;
+use quorate_transport::listen::recording;
 use quorate_transport::progress::ThreadProgress;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{
@@ -55,6 +58,7 @@ use self::disk_thread::Disk;
 use self::forward::Forwarder;
 use self::member_links::{MemberLinks, RegistryMemberRequest, RegistryMemberResponse};
 use self::node_calls::{NodeAddress, NodeCalls};
+use self::operator_log::OperatorLog;
 use self::serve::{Dialer, serve};
 use self::state_file::{StateFile, StateFileError};
 use crate::core::Core;
@@ -86,6 +90,8 @@ pub struct Config {
     pub progress: ThreadProgress,
     /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
     pub alphanumeric: bool,
+    /// The number of nodes for which a new cluster waits before it accepts requests.
+    pub first_nodes: usize,
     /// The address that other processes use for this server.
     pub address: String,
     /// The servers of a new registry, `address` among them; empty if this is the only one. Ignored
@@ -175,10 +181,18 @@ impl Server {
         }
         let mut servers = config.servers.clone();
         servers.sort();
-        let Config { node_cluster, has_retired_data, .. } = *config;
+        let Config { node_cluster, has_retired_data, first_nodes, .. } = *config;
         let has_node = config.node.is_some();
-        let start =
-            Start { record, address, servers, new, node_cluster, has_node, has_retired_data };
+        let start = Start {
+            record,
+            address,
+            servers,
+            new,
+            first_nodes,
+            node_cluster,
+            has_node,
+            has_retired_data,
+        };
         Ok(Self {
             state_file,
             start,
@@ -251,7 +265,7 @@ async fn run(
         calls: BTreeMap::new(),
         questions: BTreeMap::new(),
         last_call: 0,
-        nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
+        nodes: NodeCalls::new(known.clone(), answers.clone()),
         member_links: MemberLinks {
             links: BTreeMap::new(),
             cluster: known.clone(),
@@ -262,10 +276,9 @@ async fn run(
         node,
         zone,
         progress,
-        logged: Logged::Follows,
+        log: OperatorLog::default(),
         disk,
         stopped: None,
-        election: None,
     };
     let mut obstacle = obstacle.unwrap_or_else(|| watch::channel(None).1);
     shell.note_obstacle(obstacle.borrow_and_update().clone());
@@ -366,17 +379,7 @@ struct Shell {
     progress: ThreadProgress,
     disk: Disk,
     stopped: Option<StopReason>,
-    /// The span of the election that is under way.
-    election: Option<tracing::Span>,
-    logged: Logged,
-}
-
-/// The role that was last logged for this server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Logged {
-    Follows,
-    LeadsWithoutView,
-    Leads(Epoch),
+    log: OperatorLog,
 }
 
 impl Shell {
@@ -423,9 +426,23 @@ impl Shell {
             return responder
                 .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
         }
+        if let RegistryRequest::Trace { fetch } = &request {
+            // A node's trace has keys, so the node must check the caller.
+            return responder.send(RegistryResponse::Trace(match self.node {
+                None => recording::fetch(fetch, who),
+                Some(_) => TraceReply::Refused("ask its node instead".to_owned()),
+            }));
+        }
         if let Some((_, leader)) = self.leader_to_ask().filter(|_| Forwarder::takes(&request)) {
             let is_machine = *who == Principal::Machine;
             return self.forwarder.forward((leader, &self.known), request, is_machine, responder);
+        }
+        if let RegistryRequest::ReportCoordinator { report } = &request {
+            self.log.vote(report);
+            // The registry may have lost its leader too, so any server may soon hold the election.
+            if let Some(state) = self.member.record().state() {
+                self.nodes.open(&state.directory);
+            }
         }
         let what = match &request {
             RegistryRequest::Set { change } => {
@@ -480,48 +497,9 @@ impl Shell {
         if let Some((cluster, _)) = self.leader_to_ask() {
             self.known.set_id(cluster);
         }
-        self.log_election();
-        self.log_view();
+        self.log.note(self.member.core());
         for effect in effects {
             self.act(effect);
-        }
-    }
-
-    /// Logs when this server becomes or stops being the leader, and each new view.
-    fn log_view(&mut self) {
-        let state = self.member.core().map(Core::state);
-        let active = state.and_then(|state| state.active.as_ref());
-        let now = match (state, active) {
-            (None, _) => Logged::Follows,
-            (Some(_), None) => Logged::LeadsWithoutView,
-            (Some(_), Some(view)) => Logged::Leads(view.epoch),
-        };
-        let before = std::mem::replace(&mut self.logged, now);
-        match (before, now) {
-            _ if before == now => return,
-            (Logged::Follows, _) => info!("this server leads: it is now the registry leader"),
-            (_, Logged::Follows) => {
-                info!("this server no longer leads the registry");
-            }
-            _ => {}
-        }
-        if let Some(view) = active {
-            info!(%view, "view active");
-        }
-    }
-
-    /// Logs the start and the end of an election.
-    fn log_election(&mut self) {
-        match (self.member.core().is_some_and(Core::is_electing), &self.election) {
-            (true, None) => {
-                debug!("an election begins");
-                self.election = Some(tracing::info_span!(parent: None, "election"));
-            }
-            (false, Some(_)) => {
-                debug!("an election ends");
-                self.election = None;
-            }
-            _ => {}
         }
     }
 
@@ -576,7 +554,7 @@ impl Shell {
                 }
             }
             CoreEffect::Appoint(node, address, appointment) => {
-                info!(%node, view = %appointment.view, "appointing");
+                info!(%node, epoch = appointment.view.epoch.0, "appointing: {node} is to be the coordinator");
                 let place = self.place(node, address);
                 self.nodes.appoint(place, *appointment, timeout);
             }

@@ -2,6 +2,7 @@
 
 use quorate_protocol::access::{Proof, Serial};
 use quorate_protocol::entry_id::Promise;
+use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::registry::SettingChange;
 use quorate_transport::relay::Member;
 use quorate_transport::relay::forward;
@@ -18,6 +19,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
     let config = Config {
         data: dir.to_owned(),
         alphanumeric: false,
+        first_nodes: 1,
         address: address.clone(),
         servers: Vec::new(),
         tls: None,

@@ -471,7 +471,7 @@ impl Client {
             return lane;
         }
         match (&pending.task, outcome) {
-            (Task::Change(change, command, _), Ok(Outcome::Applied((entry_id, answer, _)))) => {
+            (Task::Change(change, command, _), Ok(Outcome::Applied((entry_id, answer, _), _))) => {
                 self.changed(command, &answer, pending.begun_at, env);
                 let span = Span { begun: pending.begun, ended: env.stamp };
                 env.checks.order.changed_at(span, entry_id);

@@ -114,6 +114,7 @@ impl Server {
             old_disk: None,
             retired: Vec::new(),
             start: Start {
+                first_nodes: 1,
                 record,
                 address: address(server_id),
                 servers,

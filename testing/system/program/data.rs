@@ -500,8 +500,8 @@ fn backups_go_through_pipes() {
 #[test]
 fn a_recovery_brings_the_settings_and_the_keys_that_are_older_than_they() {
     let [old, new] = [0, 1].map(|_| Detached::start(&["--temporary", "--nodes", "1"]));
-    let long = "k".repeat(2_000);
-    run_ok(old.dir(), &["settings", "set", "key_bytes_max", "4KiB"]);
+    let long = "k".repeat(10_000);
+    run_ok(old.dir(), &["settings", "set", "key_bytes_max", "16KiB"]);
     wait_until("the limit is raised", || run(&old, &["write", &long, "no digits"]).0 == 0);
     run_ok(old.dir(), &["settings", "set", "value_pattern", "[0-9]+"]);
     run_ok(old.dir(), &["settings", "set", "value_bytes_max", "4B"]);

@@ -73,9 +73,11 @@ fn check_timeline(text: &str) {
     chrome_rules::check(text);
     let timeline: Json = serde_json::from_str(text).unwrap();
     let events = timeline["traceEvents"].as_array().unwrap();
-    let processes = events.iter().filter(|event| event["name"] == "process_name");
-    let processes: Vec<_> = processes.map(|event| &event["args"]["name"]).collect();
-    assert_eq!(processes, ["Overview", "client", "n1", "n2", "n3", "n4"]);
+    let processes = events.iter().filter(|event| event["name"] == "thread_name");
+    let processes: Vec<_> = processes
+        .filter_map(|event| event["args"]["name"].as_str()?.strip_suffix(": events"))
+        .collect();
+    assert_eq!(processes, ["n1", "n2", "n3", "n4", "client"]);
     for name in ["2. A write goes to every node", "coordinator"] {
         assert!(events.iter().any(|it| it["cat"] == "overview" && it["name"] == name), "{name}");
     }
@@ -97,7 +99,7 @@ fn check_page(page: &Path, forged: &str) {
     let expected = [
         "accepts requests",
         "to client: OK",
-        "to client: blue",
+        ": read colour",
         &format!("{forged}: differs from the majority"),
         "to registry: vote for n",
         "to registry: propose the members",

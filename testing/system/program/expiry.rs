@@ -1,5 +1,6 @@
 //! Certificates that expire while they are in use.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +24,9 @@ pub(crate) fn issue_until(authority: &Path, directory: &Path, name: &str, end: S
         vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     params.not_before = (SystemTime::now() - Duration::from_secs(7_200)).into();
     params.not_after = end.into();
+    // A random serial of another tool can begin with the same byte as Quorate's own.
+    let serial = format!("Q{:015x}", RandomState::new().hash_one(name) >> 4);
+    params.serial_number = Some(serial.into_bytes().into());
     let key = KeyPair::generate().unwrap();
     let certificate = params.signed_by(&key, &issuer).unwrap();
     std::fs::create_dir_all(directory).unwrap();
@@ -74,7 +78,11 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_recovery() {
     let authority = fleet.dir().join("quorate-certs");
     let past = SystemTime::now() - Duration::from_secs(60);
     issue_until(&authority, &authority.join("m0"), MACHINE_NAME, past);
-    assert!(get(&http, "/readyz").contains("certificate has expired"));
+    let ready = get(&http, "/readyz");
+    assert!(ready.contains("certificate has expired"), "{ready}");
+    assert!(!ready.contains("certs renew"), "Quorate has not issued this certificate: {ready}");
+
+    assert!(get(&http, "/healthz").contains("200 OK"), "a restart would not help");
 
     // On another machine, its own address is enough to learn that the first one is running.
     wait_until("the machine is reported as rejected", || {
@@ -90,7 +98,7 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_recovery() {
         let output = fleet.run(&["doctor", "--tls", "quorate-certs/root"]);
         let said = stdout(&output) + &stderr(&output);
         assert!(!said.contains("quorate recover"), "{said}");
-        said.contains("the registry has no leader") && said.contains("certs renew")
+        said.contains("the registry has no leader") && said.contains("from its issuer")
     });
 
     // All machines are still running, so `doctor` must not suggest starting them.

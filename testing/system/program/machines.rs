@@ -152,7 +152,11 @@ fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease()
     }
     let log = fleet.log(followers[0]);
     assert!(!log.contains("ERROR"), "{log}");
-    assert_eq!(log.matches("log_end=0.0").count(), 1, "only the first start has no log: {log}");
+    assert_eq!(
+        log.matches("the data directory has no entries").count(),
+        1,
+        "only the first start has no log: {log}"
+    );
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn an_import_ignores_no_field() {
 fn an_import_identifies_a_refused_key_before_it_writes_anything() {
     let fleet = Fleet::founded(1);
     // The refused key is in the second batch.
-    let keys = (0..600).map(|number| format!("key{number}")).chain(["long".repeat(500)]);
+    let keys = (0..600).map(|number| format!("key{number}")).chain(["long".repeat(2_500)]);
     let lines: String =
         keys.map(|key| format!("{}\n", json!({ "key": key, "value": "" }))).collect();
     std::fs::write(fleet.dir().join("keys"), lines).unwrap();

@@ -224,7 +224,10 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     };
     tokio::spawn(quorate_transport::listen::port::serve_each(
         listener,
-        machine.credentials("machine").tls,
+        machine
+            .credentials("machine")
+            .tls
+            .map(quorate_transport::listen::certificate::PortTls::Cluster),
         limits().http,
         serve,
     ));

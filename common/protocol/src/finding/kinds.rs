@@ -11,6 +11,9 @@ crate::kinds! {
     CERTIFICATE_EXPIRING = "certificate_expiring", Warning, Machine,
         "The machine's certificate expires within 30 days.",
         "run `quorate certs renew`, and copy the new files to the machine";
+    PORT_CERTIFICATE_EXPIRING = "port_certificate_expiring", Warning, Machine,
+        "A port's own certificate, such as that of `--etcd-cert`, expires within 30 days, or has expired.",
+        "get a new certificate from its issuer, and replace the files; no restart is needed";
     NODE_CATCHING_UP = "node_catching_up", Unready, Machine,
         "The node or observer does not have the cluster's data yet, or the node is not a member yet.",
         "wait; if this persists while the cluster is available, check the machine's log";
@@ -20,6 +23,9 @@ crate::kinds! {
     OBSERVER_CANNOT_FORWARD = "observer_cannot_forward", Unready, Machine,
         "The observer follows a node, but cannot reach the coordinator. It serves only stale reads and watches.",
         "allow the observer to connect to the port of every node, because any node can become the coordinator";
+    MEMBER_SLOW = "member_slow", Advice, Cluster,
+        "A member needed more than a quarter of `suspect_after` for each of the last eight batches of writes.",
+        "check that machine's disk, load and network; if it is only far away, raise suspect_after";
     DISK_SLOW = "disk_slow", Advice, Machine,
         "More than 1 % of the recent log writes took longer than a quarter of `suspect_after`.",
         "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings set`, so that a \

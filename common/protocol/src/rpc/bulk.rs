@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::entry_id::EntryId;
 use crate::ids::{Fingerprint, Index, NodeId, Revision};
 use crate::rpc::ReplicaRefused;
+use crate::time::Timestamp;
 
 /// The calls that a node answers while it is the source of a snapshot transfer.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -61,8 +62,18 @@ pub struct Applied {
     pub position: Position,
     /// The entry at `after` and the fingerprint there, if the node knows both.
     pub before: Option<(EntryId, Fingerprint)>,
+    /// The period of the entry at `after`. The node knows it for much longer.
+    pub period: Option<Period>,
     /// The frames of the entries. `None` if the next entry is not applied yet, or is no longer in the log.
     pub entries: Option<Bytes>,
+}
+
+/// A run of entries without an election or a long pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Period {
+    pub first: EntryId,
+    /// The time of the first entry.
+    pub time: Timestamp,
 }
 
 /// A request to start a snapshot transfer.

@@ -26,6 +26,7 @@ use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
 use crate::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
+use crate::rpc::trace::{TraceFetch, TraceReply};
 use crate::settings::Settings;
 use crate::shard::Tenure;
 use crate::time::{Millis, Timestamp};
@@ -88,6 +89,8 @@ pub trait Kv {
     async fn read_shards(txn: Txn, user: Option<Principal>) -> Result<Box<ShardsRead>, Refused>;
     /// Describes the caller, on any node.
     async fn whoami(user: Option<Principal>) -> Result<Box<WhoAmI>, Refused>;
+    /// Records a trace of this process. For administrators only.
+    async fn trace(fetch: TraceFetch, user: Option<Principal>) -> TraceReply;
 }
 
 /// The consistency of a read.
@@ -205,7 +208,7 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeReply {
     /// The entry is committed. The command itself may have failed: see `answer`.
-    Applied { entry_id: EntryId, answer: Answer },
+    Applied { entry_id: EntryId, answer: Answer, timing: Timing },
     /// This attempt was not applied. An earlier attempt may have been.
     Refused(Refused),
     /// The outcome is unknown. Retrying with the same token is safe.
@@ -213,6 +216,21 @@ pub enum ChangeReply {
     /// The session or the stored result was evicted, so the outcome can no longer be determined. A new token must use
     /// the current index as its start index.
     Expired { now: Index },
+}
+
+/// Where the coordinator spent the time of a change. Its shell fills this in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timing {
+    /// From the arrival until the change was ordered.
+    pub queue_us: u32,
+    /// From then until a majority had it on disk.
+    pub majority_us: u32,
+    /// The part of that time in which the coordinator's own disk was writing.
+    pub disk_us: u32,
+    /// From then until the reply.
+    pub apply_us: u32,
+    /// The member that completed the majority. Zero if an earlier attempt had committed the change.
+    pub last: NodeId,
 }
 
 /// Asks for the changes since a position.
@@ -308,6 +326,7 @@ impl KvRequest {
             | Self::ReadShards { user, .. }
             | Self::Shard { user }
             | Self::Whoami { user }
+            | Self::Trace { user, .. }
             | Self::Pause { user, .. }
             | Self::Metrics { user } => user.take(),
             _ => None,
@@ -356,6 +375,7 @@ impl KvRequest {
             Self::Shard { .. } => KvResponse::Shard(Err(why)),
             Self::Pause { .. } => KvResponse::Pause(Err(why)),
             Self::ShardRecovery { .. } => KvResponse::ShardRecovery(Err(why)),
+            Self::Trace { .. } => KvResponse::Trace(TraceReply::Later),
             Self::Committed {} => KvResponse::Committed(Err(why)),
             Self::Coordinator {} | Self::Status {} | Self::Settings {} | Self::Metrics { .. } => {
                 return None;

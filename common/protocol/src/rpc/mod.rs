@@ -21,6 +21,7 @@ pub mod shard_recovery;
 pub mod kv;
 pub mod source;
 pub mod recovery;
+pub mod trace;
 
 use serde::{Deserialize, Serialize};
 

@@ -10,6 +10,7 @@ use crate::finding::{FINDINGS_MAX, Finding};
 use crate::ids::{ClusterId, DiskId, Epoch, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
+use crate::rpc::trace::{TraceFetch, TraceReply};
 use crate::settings::Settings;
 use crate::shard::ShardIdentity;
 use crate::view::{Directory, Members, NODES_MAX, View, node_beside};
@@ -46,6 +47,8 @@ pub trait Registry {
     /// Sent by a node that has not heard from any coordinator, to fetch an announcement that it might have missed. If
     /// the node was removed, the response is `UnknownNode`, and the node must stop.
     async fn check_in(node: NodeId) -> Result<Announcement, RegistryError>;
+    /// Sent by an operator to record a trace of a server that has no node.
+    async fn trace(fetch: TraceFetch) -> TraceReply;
 }
 
 /// The maximum number of servers in a registry.
@@ -365,7 +368,7 @@ impl RegistryRequest {
             Self::Nodes {} | Self::Coordinator {} | Self::Settings {} | Self::Status {} => {
                 Authority::Anyone
             }
-            Self::Set { .. } | Self::Admin { .. } => Authority::Administrator,
+            Self::Set { .. } | Self::Admin { .. } | Self::Trace { .. } => Authority::Administrator,
             _ => Authority::Machine,
         }
     }
@@ -387,6 +390,7 @@ impl RegistryRequest {
             Self::Settings {} => |why| Answer::Settings(Err(why)),
             Self::Set { .. } => |why| Answer::Set(Err(why)),
             Self::Admin { .. } => |why| Answer::Admin(Err(why)),
+            Self::Trace { .. } => |why| Answer::Trace(TraceReply::Refused(why.to_string())),
             Self::CheckIn { .. } => |why| Answer::CheckIn(Err(why)),
         })
     }

@@ -106,7 +106,7 @@ fn any_bytes_by_default_and_a_pattern_for_printable_keys() {
     for good in ["a", "a key with spaces", "Ключ/键", "a-b_c.d:e", "\u{e9}"] {
         assert_eq!(patterns.check_key(&Key::from(good)), Ok(()), "{good}");
     }
-    let long = "k".repeat(1025);
+    let long = "k".repeat(8193);
     let table: [(&[u8], &str); 7] = [
         (b"", "it is empty; a key must have at least one byte"),
         (
@@ -120,7 +120,7 @@ fn any_bytes_by_default_and_a_pattern_for_printable_keys() {
         ("é\u{7f}".as_bytes(), r"byte 2 ('\u{7f}') does not match;"),
         (b"ab\xff", "byte 2 (0xff) does not match;"),
         (b"ab\n", r"byte 2 ('\n') does not match;"),
-        (long.as_bytes(), "it has 1025 bytes; key_bytes_max is 1024"),
+        (long.as_bytes(), "it has 8193 bytes; key_bytes_max is 8192"),
     ];
     for (bad, start) in table {
         let error = patterns.check_key(&Key::from(bad.to_vec())).unwrap_err();

@@ -108,6 +108,7 @@ impl Single {
 
     fn new(member: u32, listed: u32, record: Record) -> Self {
         let start = Start {
+            first_nodes: 1,
             record: record.clone(),
             address: address(member),
             servers: (1..=listed).map(address).collect(),

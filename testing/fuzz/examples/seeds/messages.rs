@@ -458,8 +458,8 @@ fn kv_answers(seeds: &Seeds) {
             KvResponse::Read(found),
             KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator { hint: coordinator() })),
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
-            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome }),
-            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome, timing: Default::default() }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed, timing: Default::default() }),
             KvResponse::Watch(WatchReply::Changes {
                 changes: vec![changed],
                 up_to,

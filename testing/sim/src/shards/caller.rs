@@ -224,7 +224,7 @@ impl Caller {
     ) -> Result<Applied, Error> {
         let request = Request::Change { command, user: None, delivery: Delivery::NewToken };
         match self.connection(shard).run(request, change, deadline).await? {
-            Outcome::Applied(applied) => Ok(applied),
+            Outcome::Applied(applied, _) => Ok(applied),
             other => unreachable!("a change ends with {other:?}"),
         }
     }
