@@ -25,7 +25,8 @@ jobs:
           - power releases costs attacks
           - watches comparison sites shards api
           - network upgrade boot floating
-          - clients devices
+          - clients devices perfetto
+          - archive
           - audit release containers
           - fuzz
     steps:
