@@ -9,8 +9,8 @@ use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hyper::Request;
 use hyper::body::{Body as _, Incoming};
+use hyper::{Request, Version};
 use hyper_util::server::conn::auto;
 use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
 use quorate_gateway::{Arrival, Credentials, Logins};
@@ -23,6 +23,7 @@ use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 use tower_service::Service as _;
 
+use crate::drain::DrainOnDrop;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::{guard, health};
@@ -97,9 +98,14 @@ impl Protocol for Http {
 
     fn respond(
         self: Arc<Self>,
-        mut request: Request<Incoming>,
+        request: Request<Incoming>,
         arrival: Arrival,
     ) -> ResponseFuture<Body> {
+        let mut request = request.map(Body::new);
+        if request.version() == Version::HTTP_2 && !request.body().is_end_stream() {
+            let ticket = arrival.ticket.clone();
+            request = request.map(|body| Body::new(DrainOnDrop { body, ticket }));
+        }
         request.extensions_mut().insert(Arc::new(arrival));
         let responding = self.routes.clone().call(request);
         Box::pin(async move { responding.await.unwrap_or_else(|never| match never {}) })

@@ -125,16 +125,21 @@ fn guesses_at_a_password_do_not_make_the_renewals_of_its_user_wait_for_a_check()
 }
 
 #[test]
-fn a_body_that_trickles_in_during_a_login_does_not_close_its_connection() {
+fn a_body_that_trickles_in_during_a_login_or_after_a_refusal_does_not_close_its_connection() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         let [_, bob] = tokens(&machine);
         let proxy = Http2::open(&machine.http, FRIEND).await.unwrap();
-        let mut guess = Api::Http.guess("alice");
-        (guess.body, guess.piece_bytes) = (vec![0; 2_000].into(), 1);
-        let guesses = join_all((0..20).map(|_| proxy.start(guess.clone()))).await;
-        assert!(guesses.into_iter().all(|it| it.unwrap().0 == 401));
-        proxy.succeed(Api::Http.write(&bob, "app/k", b"v")).await.unwrap();
+        for (mut ask, status) in
+            [(Api::Http.guess("alice"), 401), (Ask::new("POST", "/v1/openapi.json"), 405)]
+        {
+            (ask.body, ask.piece_bytes) = (vec![0; 2_000].into(), 1);
+            let refusals = try_join_all((0..20).map(|_| proxy.start(ask.clone()))).await.unwrap();
+            assert_eq!(Vec::from_iter(refusals.iter().map(|it| it.0)), [status; 20]);
+            // This body ends after the others.
+            let write = Ask { piece_bytes: 1, ..Api::Http.write(&bob, "app/k", &[0; 2_000]) };
+            proxy.succeed(write).await.unwrap();
+        }
     });
 }
 
