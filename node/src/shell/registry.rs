@@ -46,7 +46,9 @@ impl Servers {
 
     /// Asks the last known leader, and then all servers at once. A request may therefore arrive twice.
     async fn ask(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
-        let Some(leader) = self.leader().clone() else { return self.ask_all(request).await };
+        let Some(leader) = self.leader().clone() else {
+            return self.ask_all(self.given.clone(), request).await;
+        };
         // A silent coordinator's machine may have been the registry's leader too.
         let is_vote = matches!(request, RegistryRequest::ReportCoordinator { .. });
         let head_start = if is_vote { Duration::ZERO } else { ATTEMPT_TIMEOUT };
@@ -65,19 +67,28 @@ impl Servers {
             () = tokio::time::sleep(head_start), if !is_only => {}
         }
         *self.leader() = None;
+        // A firewall may have dropped the leader's connection, so the second call gets a new one.
+        let mut all = self.given.clone();
+        if let Some(used) = all.iter_mut().find(|it| it.address() == leader.address()) {
+            *used = link(leader.address(), &self.cluster);
+        }
         // A distant leader may still answer.
         tokio::select! {
             Some(outcome) = first => {
                 self.leader().get_or_insert(leader);
                 outcome
             }
-            outcome = self.ask_all(request) => outcome,
+            outcome = self.ask_all(all, request) => outcome,
         }
     }
 
-    async fn ask_all(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
+    async fn ask_all(
+        &self,
+        all: Vec<RegistryLink>,
+        request: RegistryRequest,
+    ) -> Result<RegistryResponse, CallError> {
         let link = |address: &str| link(address, &self.cluster);
-        match ask_leader(self.given.iter().cloned(), link, request, TIMEOUT).await {
+        match ask_leader(all, link, request, TIMEOUT).await {
             Ok((leader, answer)) => {
                 // Do not record the responder as the leader after a `Coordinator` request, because any server answers
                 // that request.
@@ -243,4 +254,39 @@ pub enum RegisterFailed {
     /// The process at the address is not a server of this cluster.
     #[error("cannot register: {0}")]
     Rejected(CallError),
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::view::Directory;
+    use quorate_transport::listen::accept::Listener;
+    use quorate_transport::listen::serve::serve_channel;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_succeeds_although_the_connection_to_the_leader_was_silently_dropped() {
+        let cluster = KnownCluster::default();
+        let mut listener =
+            Listener::bind("127.0.0.1:0", Service::OF_SERVER, cluster.clone()).await.unwrap();
+        let addresses = [listener.local_address().unwrap().to_string(), "127.0.0.1:1".to_owned()];
+        // Each connection answers only its first call.
+        tokio::spawn(async move {
+            loop {
+                let connection = listener.accept().await.unwrap().into_connection();
+                let mut answer = Some(RegistryResponse::Nodes(Directory::default()));
+                let mut unanswered = Vec::new();
+                tokio::spawn(serve_channel(connection, move |_: RegistryRequest, responder| {
+                    match answer.take() {
+                        Some(answer) => responder.send(answer),
+                        None => unanswered.push(responder),
+                    }
+                }));
+            }
+        });
+        let servers = Servers::new(&addresses, &cluster);
+        for _ in 0..2 {
+            servers.ask(RegistryRequest::Nodes {}).await.unwrap();
+        }
+    }
 }

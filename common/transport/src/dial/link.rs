@@ -1,8 +1,10 @@
 //! A link: an automatically reconnecting client for one service at one address.
 //!
-//! Calls wait in one queue, in the order in which they are first polled. The link's task dials when a call is waiting,
-//! and then drives the connection: it delivers all responses that have arrived, sends the queued requests, and flushes
-//! once. At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only
+//! Calls wait in one queue, in the order in which they are first polled. The link's task dials when a call is waiting
+//! or after [`Link::open`], and then drives the connection: it delivers all responses that have arrived, sends the
+//! queued requests, and flushes once.
+//!
+//! At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only
 //! requests whose callers are still waiting. Dropping a call removes it from the queue. If the request was already
 //! sent, its response is ignored.
 //!
@@ -67,7 +69,7 @@ pub const REDIAL_MS_MAX: u64 = 500;
 /// server restarts with an empty disk, the leader must reach it before it creates a new cluster.
 pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
 
-/// An election does not rely on a connection that has been idle for longer, because a firewall may have dropped it.
+/// A takeover does not rely on a connection to a node that has been idle for longer, because a firewall may have dropped it.
 pub const ELECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// The longest timeout of a call.

@@ -10,7 +10,8 @@
 //! client that logs in with a password needs only the authority's certificate.
 //!
 //! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. This module refuses
-//! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request.
+//! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request,
+//! and their open connections end at the next read or write.
 
 mod revocations;
 pub(crate) mod record_stream;
