@@ -272,13 +272,21 @@ impl Connection {
         let _ = self.0.orders.send(order);
         let mut guard = CancelOnDrop { orders: &self.0.orders, id: Some(id) };
         // The shell replies to every request that it has started, even when the shell is dropped.
-        let outcome = outcome.await.unwrap_or_else(|_| Err(stopped(None)));
+        let outcome = match wait {
+            None => outcome.await,
+            Some(wait) => Box::pin(wait.until(outcome, |it| failure(it.as_ref().ok()?))).await,
+        };
         guard.id = None;
-        if let Some(wait) = wait {
-            let failure = outcome.as_ref().err().filter(|it| !matches!(it, Error::Failed(_)));
-            wait.end(failure.map(ToString::to_string));
-        }
-        outcome
+        outcome.unwrap_or_else(|_| Err(stopped(None)))
+    }
+}
+
+/// Returns the reason why a request got no answer.
+fn failure(outcome: &Result<Outcome, Error>) -> Option<String> {
+    match outcome {
+        Ok(Outcome::Discovered(Err(error))) => Some(error.to_string()),
+        Ok(_) | Err(Error::Failed(_)) => None,
+        Err(error) => Some(error.to_string()),
     }
 }
 
@@ -289,9 +297,8 @@ fn begin_wait(request: &Request) -> Option<Box<Wait>> {
         Request::Change { command, .. } => Wait::begin(command.rpc(), command.first_key()),
         Request::Read { read, .. } => Wait::begin("read", read.txn.first_key()),
         Request::Token => Wait::begin("token", None),
-        Request::Discover { .. } | Request::Call { request: KvRequest::Watch { .. }, .. } => {
-            return None;
-        }
+        Request::Discover { .. } => Wait::begin("connect", None),
+        Request::Call { request: KvRequest::Watch { .. }, .. } => return None,
         Request::Call { request, .. } => Wait::begin(request.rpc(), None),
     }))
 }

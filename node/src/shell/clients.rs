@@ -249,6 +249,7 @@ impl Clients {
                 }
                 _ if host.caught_up_store().is_none() => {}
                 _ => {
+                    audit::refusal(caller.origin(), &who, format_args!("denied: record a trace"));
                     *reply =
                         TraceReply::Refused("permission denied; log in as an administrator".into());
                 }

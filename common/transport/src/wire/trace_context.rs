@@ -66,9 +66,12 @@ pub fn recording() -> u32 {
     if cfg!(feature = "trace") { current::number() } else { 0 }
 }
 
-/// Records how long a caller has waited for a slow request, when it is dropped. The request's messages show neither the
-/// wait for a connection nor when the caller gave up.
+/// Records how long a caller has waited for a slow request. The request's messages show neither the wait for a connection
+/// nor when the caller gave up.
+///
+/// The time is recorded repeatedly, because the process or its trace may end first. The last event of a wait counts.
 pub struct Wait {
+    id: u64,
     rpc: &'static str,
     key: Option<Key>,
     began: Instant,
@@ -80,27 +83,47 @@ impl Wait {
 
     #[must_use]
     pub fn begin(rpc: &'static str, key: Option<Key>) -> Self {
-        Self { rpc, key, began: Instant::now(), failure: Some("the caller gave up".to_owned()) }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { id, rpc, key, began: Instant::now(), failure: Some("the caller gave up".to_owned()) }
     }
 
-    pub fn end(mut self, failure: Option<String>) {
-        self.failure = failure;
+    /// Waits for the outcome of the request. `failure` returns the reason why an outcome is not an answer.
+    pub async fn until<T>(
+        mut self,
+        outcome: impl Future<Output = T>,
+        failure: impl FnOnce(&T) -> Option<String>,
+    ) -> T {
+        let mut outcome = std::pin::pin!(outcome);
+        loop {
+            let pause = Self::SLOW.max(self.began.elapsed() / 10);
+            if let Ok(outcome) = tokio::time::timeout(pause, &mut outcome).await {
+                self.failure = failure(&outcome);
+                return outcome;
+            }
+            self.record(Some("still waiting when the caller's trace ended"));
+        }
+    }
+
+    fn record(&self, failure: Option<&str>) {
+        let waited = self.began.elapsed();
+        let Some(recorder) = current::get().filter(|_| waited >= Self::SLOW) else { return };
+        recorder.local_event(Level::Debug, "waited", |out| {
+            out.word("for", kind(self.rpc)).field("wait", self.id).field("us", waited.as_micros());
+            if let Some(key) = &self.key {
+                out.field("key", key);
+            }
+            if let Some(why) = failure {
+                out.field("failed", why);
+            }
+        });
+        recorder.flush();
     }
 }
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        let waited = self.began.elapsed();
-        let Some(recorder) = current::get().filter(|_| waited >= Self::SLOW) else { return };
-        recorder.local_event(Level::Debug, "waited", |out| {
-            out.word("for", kind(self.rpc)).field("us", waited.as_micros());
-            if let Some(key) = &self.key {
-                out.field("key", key);
-            }
-            if let Some(why) = &self.failure {
-                out.field("failed", why);
-            }
-        });
+        self.record(self.failure.as_deref());
     }
 }
 

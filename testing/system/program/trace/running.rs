@@ -46,9 +46,15 @@ fn one_command_records_a_failover_and_can_be_repeated() {
     let output = run("root", &words("trace record -- false"));
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
 
-    let status: Json = serde_json::from_slice(&run("root", &["status", "--json"]).stdout).unwrap();
-    let nodes = status["nodes"].as_array().unwrap();
-    let pid = &nodes.iter().find(|it| it["role"] == "coordinator").unwrap()["pid"];
+    let mut pid = Json::Null;
+    wait_until("the cluster is whole, and has a coordinator", || {
+        let status: Json =
+            serde_json::from_slice(&run("root", &["status", "--json"]).stdout).unwrap_or_default();
+        let mut nodes = status["nodes"].as_array().into_iter().flatten();
+        pid =
+            nodes.find(|it| it["role"] == "coordinator").map_or(Json::Null, |it| it["pid"].clone());
+        status["may_lose"] == 1 && !pid.is_null()
+    });
     let script =
         format!("$Q write a 1 && kill -9 {pid} && $Q write b 2 --timeout 30s && $Q read b");
     let output = run("root", &["trace", "record", "--", "sh", "-c", &script]);
@@ -132,4 +138,18 @@ fn the_times_of_a_write_include_the_wait_for_a_silent_machine() {
     wait_until("the machine is named", || {
         stderr(&fleet.run(&words(&write))).contains(&format!("longest wait: the machine {silent}"))
     });
+}
+
+#[test]
+fn the_write_of_a_killed_client_has_the_time_that_it_waited() {
+    let fleet = Fleet::new(1);
+    let _silent = std::net::TcpListener::bind(&fleet.addresses[0]).unwrap();
+    let client = Process::spawn(&mut fleet.command(&words("write k v --timeout 5m --trace own")));
+    let has_waited_seconds = || {
+        let text = quorate_harness::stdout(&fleet.run(&words("trace why own")));
+        text.lines().count() == 1 && text.contains(" s: still waiting")
+    };
+    wait_until("the trace shows the wait", has_waited_seconds);
+    drop(client);
+    assert!(has_waited_seconds());
 }

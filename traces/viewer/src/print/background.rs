@@ -36,6 +36,14 @@ pub(super) fn background(trace: &Trace) -> Vec<bool> {
     for index in repeated_acknowledgements(trace) {
         all[index as usize] = true;
     }
+    // Each event of a wait supersedes the one before it.
+    let mut waits = HashMap::new();
+    for event in trace.events().filter(|event| event.kind() == "waited") {
+        let wait = event.field("wait").map(|id| (event.process().events.start, id));
+        if let Some(earlier) = wait.and_then(|wait| waits.insert(wait, event.index())) {
+            all[earlier as usize] = true;
+        }
+    }
     // If either the send or the receive event of a message is background traffic, mark both.
     for (index, event) in trace.events.iter().enumerate() {
         if event.from != NO_EVENT && (all[index] || all[event.from as usize]) {
@@ -57,7 +65,11 @@ pub(super) fn background(trace: &Trace) -> Vec<bool> {
 fn is_poll(event: EventRef<'_>) -> bool {
     let is_of_layer = || event.text().contains(r"key=\xff\xff~layer/");
     if !event.text().contains("rpc=") {
-        let is_for_poll = || event.field("for").is_some_and(|it| POLLS.contains(&&*it));
+        let is_for_poll = || match event.field("for").as_deref() {
+            // The time of a client's first request includes its successful connection.
+            Some("connect") => event.field("failed").is_none() || event.process().address.is_some(),
+            call => call.is_some_and(|it| POLLS.contains(&it)),
+        };
         return event.kind() == "waited"
             && (is_of_layer() || is_for_poll() || event.process().role == "up");
     }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
+use std::ops::RangeInclusive;
 
 use super::background::background;
 use super::lanes::lane_name;
@@ -136,7 +137,7 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
                 all[at].took_ns = all[at].took_ns.max(took_ns);
             } else if !is_background[index as usize] {
                 if failure.is_some() {
-                    failed.entry((event.process, event.key)).or_default().push(times);
+                    merge_period(failed.entry((event.process, event.key)).or_default(), times);
                 }
                 let caller = &details.process().label;
                 let failure = failure.or_else(|| Some(format!("{caller} waited for the answer")));
@@ -176,8 +177,9 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
     }
     for first in BTreeSet::from_iter(open.into_values()) {
         let event = &trace.events[first as usize];
-        let mut waits = failed.get(&(event.process, event.key)).into_iter().flatten();
-        if event.sends && waits.any(|times| times.contains(&event.at)) {
+        let waits = failed.get(&(event.process, event.key)).map_or(&[][..], Vec::as_slice);
+        let wait = waits.get(waits.partition_point(|times| *times.end() < event.at));
+        if event.sends && wait.is_some_and(|times| times.contains(&event.at)) {
             continue;
         }
         let (end, why) = match answered_at.get(&subject(event)).filter(|at| **at > event.at) {
@@ -197,14 +199,24 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
     all
 }
 
+/// Adds a period that ends last to sorted periods that do not overlap.
+fn merge_period(periods: &mut Vec<RangeInclusive<i64>>, period: RangeInclusive<i64>) {
+    let (mut start, end) = period.into_inner();
+    while let Some(overlapping) = periods.pop_if(|it| *it.end() >= start) {
+        start = start.min(*overlapping.start());
+    }
+    periods.push(start..=end);
+}
+
 /// Returns the event at which a request started. Just before the message `first`, the client may have looked up the
 /// coordinator and its commit position.
 fn first_attempt(trace: &Trace, first: u32) -> u32 {
     let start = trace.event(first).process().events.start as u32;
     let mut begin = first;
-    for index in (start..first).rev() {
+    let mut later = first;
+    for index in (start..first).rev().filter(|index| trace.event(*index).kind() != "waited") {
         let event = trace.event(index);
-        let next = trace.event(index + 1);
+        let next = trace.event(std::mem::replace(&mut later, index));
         let pause_max = match (next.receives(), next.kind()) {
             // Allow any pause before a receive event, because the client was waiting for that response and was not
             // idle.

@@ -158,7 +158,8 @@ fn overlapping_failed_and_delayed_requests_have_their_own_times() {
         (200, "write", "rpc=store.write dir=request key=late request=a.2"),
         (1, "write", "rpc=store.write dir=reply key=late request=a.2"),
         (0, "waited", "key=late us=200000"),
-        (0, "waited", "for=read us=90000"),
+        (0, "waited", "for=read wait=1 us=60000 failed=waiting"),
+        (0, "waited", "for=read wait=1 us=90000"),
         (0, "waited", "for=write us=80000 key=k failed=timeout"),
     ] {
         scene.after(ms * 1000).step("n1", kind, |out| {
