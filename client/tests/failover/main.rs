@@ -427,7 +427,7 @@ async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
     let newcomer =
         fake::node(move |request| usual(&request, &knows_nobody).unwrap_or(Do::Hold)).await;
     let client = Client::connect([&newcomer.address, &member.address]).await.unwrap();
-    short(&client).write("k", "v").await.unwrap();
+    client.write("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -440,13 +440,13 @@ async fn a_silent_process_does_not_hide_the_status_of_the_others() {
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let hole = hole.local_addr().map(|at| (hole, at.to_string())).unwrap();
     let client = Client::connect([&hole.1, &member.address]).await.unwrap();
-    let found = Operator::new(client.router()).status(Duration::from_millis(300)).await;
+    let found = Operator::new(client.router()).status(Duration::from_secs(2)).await;
     let named: Vec<_> = found.nodes.iter().map(|node| node.address.as_str()).collect();
     assert_eq!(named, [member.address.as_str()]);
     assert!(found.silent.contains_key(&hole.1), "{found:?}");
     assert!(matches!(found.server, Err(NoServer::Unreachable(_))), "{found:?}");
     let node = Client::connect([&member.address]).await.unwrap();
-    let found = Operator::new(node.router()).status(Duration::from_millis(300)).await;
+    let found = Operator::new(node.router()).status(Duration::from_secs(2)).await;
     assert_eq!(found.server.unwrap_err(), NoServer::OnlyNodes);
 }
 

@@ -60,6 +60,11 @@ impl Fleet {
         self.machines[machine].process().signal(signal);
     }
 
+    /// Freezes a machine, and waits until every thread has stopped.
+    pub async fn pause(&self, machine: usize) {
+        self.machines[machine].process().pause().await;
+    }
+
     pub fn kill(&mut self, machine: usize) {
         self.machines[machine].kill();
     }

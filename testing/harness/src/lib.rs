@@ -80,3 +80,7 @@ pub async fn connect_as(
     router.connection().discover(DEFAULT_TIMEOUT, REFUSALS_TIMEOUT).await?;
     Ok(router.into())
 }
+
+/// Settings under which a busy computer causes no elections or evictions. They must be set in this order.
+pub const PATIENT_SETTINGS: [(&str, &str); 3] =
+    [("resign_after", "6s"), ("activation_timeout", "3s"), ("suspect_after", "3s")];

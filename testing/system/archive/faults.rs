@@ -134,8 +134,8 @@ fn the_uploader_replaces_a_truncated_or_lost_object() {
     for fault in faults {
         one.archive("k", "in a segment");
         let segment = one.objects(&cluster, "segments").pop().unwrap();
-        let revision = one.archive("k", "after the segment");
         fault(&segment);
+        let revision = one.write("k", "after the segment");
         // No write follows.
         one.wait_for(revision);
         wait_until("the finding ends", || !has_finding(&one.fleet.status(), "archive_failing"));

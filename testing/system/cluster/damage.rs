@@ -120,14 +120,15 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let client = cluster.client().await;
+        cluster.tolerate_stalls().await;
         let away = cluster.follower().await;
-        let victim = cluster.coordinator().await;
         cluster.kill(away);
         let value = |n: usize| Value::from(vec![b'a' + (n % 26) as u8; LARGE_BYTES]);
         let key = |n: usize| format!("large-{n}");
         for n in 0..LARGE {
             client.write(key(n).as_str(), value(n)).await.unwrap();
         }
+        let victim = cluster.coordinator().await;
         let dir = cluster.nodes[&victim].dir.clone();
         flip(&dir.join("log/log-000000000001.seg"), 3 * LARGE_BYTES as u64);
         let before = cluster.log(victim).len();

@@ -55,6 +55,9 @@ impl Scene {
         let mut scene = Self::new(machines);
         scene.start(0..machines);
         scene.begin(machines);
+        let (key, _) = scene.written.lock().unwrap()[0].clone();
+        let read = format!("read {key} --level stale --via {}", scene.fleet.addresses[0]);
+        wait_until("the first machine has applied a write", || scene.run(&read).status.success());
         scene
     }
 
@@ -98,6 +101,17 @@ impl Scene {
             status["serves"] == true
                 && status["members"].as_array().is_some_and(|it| it.len() == members)
         });
+    }
+
+    /// Runs `recover` after an interrupted one. It refuses while machines still carry out the orders of that run.
+    fn recover_again(&self) -> Output {
+        let mut last = None;
+        wait_until("the machines have stopped changing", || {
+            let output = last.insert(self.run("recover --yes --json"));
+            let refusals = ["changed since the", "some data could not be read"];
+            output.status.success() || !refusals.iter().any(|it| stderr(output).contains(it))
+        });
+        last.unwrap()
     }
 
     fn add_users(&self) {
@@ -295,7 +309,8 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
     scene.ok("write late v");
     (0..2).for_each(|machine| scene.fleet.kill(machine));
     scene.start(3..4);
-    scene.report(&format!("--timeout 1s {} {new}", scene.fleet.addresses[..2].join(" ")));
+    wait_until("the machine listens", || std::net::TcpStream::connect(&new).is_ok());
+    scene.report(&format!("--timeout 3s {} {new}", scene.fleet.addresses[..2].join(" ")));
     // Another cluster now runs at the replaced address, which the command lines still have.
     scene.fleet.wipe(2);
     let list = format!("{},{}", scene.addresses(2..3), scene.addresses(4..5));
@@ -523,7 +538,7 @@ fn two_operators_at_once_found_one_cluster() {
     });
     // Each may have made the other fail. The advice is to run the command again.
     if outputs.iter().all(|it| !it.status.success()) {
-        outputs.push(recover());
+        outputs.push(scene.recover_again());
     }
     let said: Vec<_> = outputs.iter().map(stderr).collect();
     outputs.retain(|it| it.status.success());
@@ -544,7 +559,7 @@ fn a_recovery_is_killed_after_the_machines_have_retired() {
     wait_until("the survivor retires", || retired.exists());
     first.kill();
 
-    let again = scene.run("recover --yes --json");
+    let again = scene.recover_again();
     if !again.status.success() {
         // The first run has finished before the signal.
         return assert!(stderr(&again).contains("is available"), "{}", stderr(&again));

@@ -263,6 +263,15 @@ impl Cluster {
         self.up().into_iter().find(|node| *node != coordinator).unwrap()
     }
 
+    /// Keeps a busy computer from causing elections and evictions.
+    pub(crate) async fn tolerate_stalls(&self) {
+        let client = self.client().await;
+        for (name, value) in quorate_harness::PATIENT_SETTINGS {
+            let operator = quorate_admin::Operator::new(client.router());
+            operator.set_setting(name, value, quorate_harness::TIMEOUT).await.unwrap();
+        }
+    }
+
     /// Waits until the view has settled, and returns it. These nodes must be members, and the view can have further
     /// members only if the cluster's size requires them. No other view must be proposed. All running nodes must agree
     /// on the view, and none must suspect another running node.

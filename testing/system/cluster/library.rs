@@ -185,14 +185,14 @@ fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
     block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
-        let lease = client.lease(Duration::from_secs(1)).await.unwrap();
+        let lease = client.lease(Duration::from_secs(5)).await.unwrap();
         let put = Put::of("here".into(), "v".into()).with_lease(lease.id());
         let txn = Txn::of([Operation::Put(put)]);
         client.router().txn_with(txn, ChangeOptions::default()).await.unwrap();
         let granted_until = lease.alive_until();
         until("it was kept alive", async || {
             assert!(client.read("here").await.unwrap().is_some());
-            if lease.alive_until() > granted_until + Duration::from_secs(1) {
+            if lease.alive_until() > granted_until + Duration::from_secs(5) {
                 Ok(())
             } else {
                 Err(format!("{:?}", lease.alive_until()))

@@ -99,14 +99,13 @@ fn without_a_majority_clients_get_errors_and_no_wrong_answers() {
         cluster.kill(follower);
         cluster.kill(coordinator);
         let [left] = cluster.up()[..] else { panic!("one is left") };
-        let waits = until("the server names the nodes that it waits for", async || {
+        until("the server names the nodes that it waits for", async || {
             let status = ask::server(&cluster.server_address).await?;
-            status.waiting_for.ok_or_else(|| format!("active {:?}", status.active))
+            let waits = status.waiting_for.ok_or_else(|| format!("active {:?}", status.active))?;
+            let has_both = [follower, coordinator].iter().all(|it| waits.contains(&it.to_string()));
+            if has_both { Ok(()) } else { Err(waits) }
         })
         .await;
-        for lost in [follower, coordinator] {
-            assert!(waits.contains(&lost.to_string()), "{lost} is not in: {waits}");
-        }
         // Clients get errors, but no wrong answers: the load checks that.
         let errors = load.errors().len();
         let acknowledged = load.acknowledged();

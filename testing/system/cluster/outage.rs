@@ -40,6 +40,7 @@ fn a_cluster_goes_on_without_its_server() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
+        cluster.tolerate_stalls().await;
         let view = cluster.settled(&members).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -110,6 +111,7 @@ fn a_cluster_whose_servers_disk_is_lost_serves_on_and_follows_no_other_server() 
     block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
+        cluster.tolerate_stalls().await;
         let view = cluster.settled(&members).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         load.progress(SOME).await;

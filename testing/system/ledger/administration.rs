@@ -19,7 +19,8 @@ fn pass(parties: &Parties, line: &str, by: [&str; 3]) {
     }
     wait_until("it is applied", || {
         let output = parties.run(&format!("submit motion --identity {}.key", by[0]));
-        let is_early = stderr(&output).contains("the new machine");
+        let is_early =
+            ["the new machine", "must be healthy"].iter().any(|it| stderr(&output).contains(it));
         assert!(output.status.success() || is_early, "{line}: {}", stderr(&output));
         output.status.success()
     });

@@ -136,7 +136,9 @@ fn the_commands_on_keys_work_as_at_a_cluster() {
     assert_eq!(parties.ok("read a/3"), "three\n");
 
     wait_until("it is ready", || parties.http(1, "/readyz").ends_with("ok\n"));
-    assert!(parties.http(1, "/metrics").contains("\nquorate_ledger_machines_heard 3\n"));
+    wait_until("it hears all others", || {
+        parties.http(1, "/metrics").contains("\nquorate_ledger_machines_heard 3\n")
+    });
     assert_frozen_metrics(&parties.http(1, "/metrics"), "ledger");
 }
 

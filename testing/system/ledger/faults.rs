@@ -3,12 +3,23 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use quorate_harness::{stdout, wait_until};
+use quorate_harness::{stderr, stdout, wait_until};
 use quorate_ledger::lies::Lie;
 use rustix::process::Signal;
 
 use super::load::Load;
 use super::parties::{Parties, copy_dir};
+
+/// Checks the outcome of `replace`, once the other machines hear each other.
+fn replace_exits(parties: &Parties, code: i32, line: &str, words: &str) {
+    wait_until("the others are healthy", || {
+        let output = parties.run(line);
+        let said = stdout(&output) + &stderr(&output);
+        let is_early = said.contains("must be healthy");
+        assert!(is_early || (output.status.code() == Some(code) && said.contains(words)), "{said}");
+        !is_early
+    });
+}
 
 fn flip(path: &Path, percent: usize) {
     let mut bytes = fs::read(path).unwrap();
@@ -134,11 +145,11 @@ fn a_machine_is_replaced_under_load() {
     let load = Load::start(&parties);
     parties.kill(3);
     let replace = format!("replace 3 {}", parties.keygen(5));
-    parties.exits(3, &replace, "the new machine is not responding");
+    replace_exits(&parties, 3, &replace, "the new machine is not responding");
     parties.serve(5, &[]);
     wait_until("it follows", || parties.http(5, "/readyz").contains("not a voting member"));
     parties.wait_until_following(5);
-    parties.exits(0, &replace, "is now version 2");
+    replace_exits(&parties, 0, &replace, "is now version 2");
     parties.exits(0, &replace, "already has this setup");
     parties.wait_until_well();
     // With machine 1 down, the quorum needs the new machine.

@@ -35,7 +35,7 @@ fn a_receipt_says_what_it_proves() {
     }
     parties.exits(2, "write a 2 --receipt no/such/directory", "cannot write");
     parties.exits(2, "write a 2 --receipt administrator.key", "is not a receipt");
-    parties.exits(1, "read a", "");
+    parties.exits(1, "read a --identity administrator.key", "");
 
     let path = parties.dir().join("written");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 2", "block 3")).unwrap();
@@ -84,9 +84,13 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
     let load = std::thread::spawn(move || crowd(&ledger, 40));
     for number in 0..20 {
         parties.ok(&format!("write a {number} --receipt receipt"));
-        assert!(stdout(&check()).ends_with("with 4 signatures\n"), "{}", stderr(&check()));
+        assert!(check().status.success(), "{}", stderr(&check()));
     }
     load.join().unwrap();
+    // A receipt lacks the signature of a machine that lags.
+    parties.wait_until_well();
+    parties.ok("write a last --receipt receipt");
+    assert!(stdout(&check()).ends_with("with 4 signatures\n"), "{}", stderr(&check()));
     let path = parties.dir().join("receipt");
     let text = fs::read_to_string(&path).unwrap();
     // Without the fourth signature, each of the others is needed.

@@ -30,7 +30,7 @@ fn read(cluster: &Detached, key: &str) -> Option<String> {
 fn a_bench_reports_its_results_and_leaves_other_keys_alone() {
     let cluster = cluster();
     run_ok(cluster.dir(), &["write", "mine", "precious"]);
-    let short = ["--duration", "1s", "--warmup", "100ms", "--clients", "8", "--keys", "200"];
+    let short = ["--duration", "3s", "--warmup", "100ms", "--clients", "8", "--keys", "200"];
     let output = run(&cluster, &[&short[..], &["--workload", "mixed", "-o", "json"]].concat());
     assert_eq!(output.status.code(), Some(0), "{}{}", stdout(&output), stderr(&output));
     assert_eq!(stderr(&output), "", "progress is for terminals only");
@@ -50,8 +50,7 @@ fn a_bench_reports_its_results_and_leaves_other_keys_alone() {
     assert_eq!(read(&cluster, "bench/00000007"), None);
 
     let transfer = ["--workload", "transfer", "--keys", "2", "--clients", "1", "-o", "json"];
-    let output =
-        run(&cluster, &[&transfer[..], &["--duration", "200ms", "--warmup", "0"]].concat());
+    let output = run(&cluster, &[&transfer[..], &["--duration", "3s", "--warmup", "0"]].concat());
     assert!(self::json(&output)["requests"]["transfers"]["answered"].as_u64().unwrap() > 0);
     let balance = |key| read(&cluster, key).unwrap().parse::<i64>().unwrap();
     assert_eq!(balance("bench/a/00000000"), -balance("bench/b/00000000"));

@@ -26,7 +26,10 @@ impl Machines {
         for (machine, http) in http.iter().enumerate() {
             fleet.start(machine, 3, &["--http", http, "--cluster-name", "production"]);
         }
-        wait_until("all are members", || fleet.status()["members"] == json!([1, 2, 3]));
+        fleet.wait_whole(3);
+        for (name, value) in quorate_harness::PATIENT_SETTINGS {
+            fleet.run_ok(&["settings", "set", name, value]);
+        }
         Self { fleet, http }
     }
 
@@ -47,7 +50,11 @@ impl Machines {
     fn coordinator(&self) -> usize {
         loop {
             let status = self.fleet.status();
-            let node = status["coordinator"].as_u64().unwrap_or(1);
+            let Some(node) = status["coordinator"].as_u64().filter(|_| status["serves"] == true)
+            else {
+                self.fleet.wait_whole(3);
+                continue;
+            };
             // Node ids need not follow the order of the machines, so compare pids.
             let node = status["nodes"].as_array().unwrap().iter().find(|it| it["id"] == node);
             let at = node.and_then(|node| self.fleet.machine_of(&node["pid"]));

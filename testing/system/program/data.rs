@@ -161,13 +161,13 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
 fn keys_expire_and_watches_see_every_change() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
-    run_ok(dir, &["write", "short", "1", "--ttl", "2s"]);
     run_ok(dir, &["write", "kept", "1", "--ttl", "20s"]);
     let left = json(&cluster, &["ttl", "kept"])[0]["ttl_ms"].as_u64().unwrap();
     assert!(left <= 20_000, "{left}");
     run_ok(dir, &["keep", "kept"]);
     assert_eq!(run_ok(dir, &["ttl", "kept"]), "does not expire\n");
     assert_eq!(run(&cluster, &["keep", "none"]).0, 1);
+    run_ok(dir, &["write", "short", "1", "--ttl", "2s"]);
 
     let mut watch = quorate(dir, &["watch", "--prefix", "", "--after", "1", "--limit", "6"]);
     let watch = watch.stdout(Stdio::piped()).spawn().unwrap();
@@ -177,9 +177,9 @@ fn keys_expire_and_watches_see_every_change() {
     let output = watch.wait_with_output().unwrap();
     let said = stdout(&output);
     let expected = [
+        "write\tkept\t1",
+        "write\tkept\t1",
         "write\tshort\t1",
-        "write\tkept\t1",
-        "write\tkept\t1",
         "delete\tshort",
         r"write	more	than\nthat",
         "write\tmore\tagain",
@@ -236,14 +236,18 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
 
     // A holder that is paused for longer than its lease can no longer write. The script saves the exit code of its
     // write in the file `code`. It creates that file with a rename, so that the test never reads it half-written.
-    let slow = format!("touch held; sleep 3; {program} write n lost; echo $? > part; mv part code");
-    let args = ["lock", "counter", "--ttl", "1s", "--", "sh", "-c", &slow];
+    let slow = format!(
+        "touch held; while [ -e held ]; do sleep 0.1; done; \
+         {program} write n lost; echo $? > part; mv part code"
+    );
+    let args = ["lock", "counter", "--ttl", "8s", "--", "sh", "-c", &slow];
     let mut lock = quorate(dir, &args).spawn().unwrap();
     wait_until("it is held", || dir.join("held").exists());
     assert!(run_ok(dir, &["lock", "--list"]).starts_with("counter\theld by "));
     let pid = rustix::process::Pid::from_child(&lock);
     rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
     assert_eq!(run_ok(dir, &["lock", "counter", "--", "echo", "mine"]), "mine\n");
+    std::fs::remove_file(dir.join("held")).unwrap();
     wait_until("the first has tried", || dir.join("code").exists());
     assert_eq!(std::fs::read_to_string(dir.join("code")).unwrap(), "6\n");
     assert_eq!(run_ok(dir, &["read", "n"]), "2\n");

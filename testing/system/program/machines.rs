@@ -171,7 +171,7 @@ fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
     for name in [&format!("n{id}"), &id.to_string(), server, own] {
         // An existing registry member cannot serve as the replacement. The error message shows which machine the name
         // resolved to.
-        let refused = fleet.run(&["machine", "replace", name, other, "--timeout", "200ms"]);
+        let refused = fleet.run(&["machine", "replace", name, other, "--timeout", "3s"]);
         assert!(
             stderr(&refused).contains(&format!("remove {server} with")),
             "{}",

@@ -164,17 +164,17 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     let cluster = Detached::start(&["--nodes", "3"]);
     let dir = cluster.dir();
     run_ok(dir, &["write", "k", "v"]);
-    assert_eq!(status(dir).0, Some(0));
+    wait_until("status says healthy", || status(dir).0 == Some(0));
     // Node 1 coordinates at first.
     for node in ["1", "2", "3"] {
         run_ok(dir, &["up", "kill", node]);
         assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
-        wait_until("status says degraded", || status(dir).0 == Some(7));
-        let (_, degraded) = status(dir);
-        assert!(
-            degraded["serves"] == true && quorate_harness::has_finding(&degraded, "no_spare"),
-            "{degraded:#}"
-        );
+        wait_until("status says degraded", || {
+            let (code, said) = status(dir);
+            code == Some(7)
+                && said["serves"] == true
+                && quorate_harness::has_finding(&said, "no_spare")
+        });
         run_ok(dir, &["up", "restart", node]);
         wait_for_members(dir, [1, 2, 3]);
         wait_until("status says healthy", || status(dir).0 == Some(0));

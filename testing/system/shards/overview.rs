@@ -69,7 +69,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     ] {
         assert!(metrics.lines().any(|it| it == line), "{line}");
     }
-    fails(&cluster, &["read", "b/k", "--timeout", "200ms"], 5, "shard 2");
+    fails(&cluster, &["read", "b/k", "--timeout", "3s"], 5, "shard 2");
 
     let mut browser = Browser::start();
     browser.call("Page.navigate", &json!({ "url": format!("http://{http}/") }));
@@ -97,7 +97,7 @@ fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
     cluster.fleet(2).run_ok(&["settings", "--tls", root]);
     cluster.fleet_mut(2).kill(0);
     fails(&cluster, &["role", "allow", "app", "a/"], 0, "shard 2 has not received this change yet");
-    let revoke = ["certs", "revoke", root, "--timeout", "1s"];
+    let revoke = ["certs", "revoke", root, "--timeout", "4s"];
     fails(&cluster, &revoke, 4, "shard 2 may still accept certificate");
 
     cluster.start_machine(2, 0, &[]);

@@ -23,10 +23,10 @@ fn put_both(value: &str) -> Txn {
 }
 
 /// Prepares a transaction that the first shard decides.
-async fn prepare(shard: &Client, id: u128, txn: Txn) -> Result<(), Error> {
+async fn prepare(shard: &Client, id: u128, txn: Txn, timeout: Duration) -> Result<(), Error> {
     let attempt =
         Attempt { id: AttemptId(id), deciding_shard: ShardId(1), start_index: EntryId::new(1, 1) };
-    let options = ChangeOptions::default().timeout(BRIEF);
+    let options = ChangeOptions::default().timeout(timeout);
     let command = ShardCommand::Prepare { attempt, txn }.into();
     shard.router().pinned().command(command, options).await.map(drop)
 }
@@ -106,7 +106,7 @@ fn a_cut_link_between_shards_is_reported_and_locks_nothing_more() {
     let mut cluster = with_users();
     let alice = cluster.client_with(2, cluster.credentials("alice"));
     cluster.fleet(1).signal(0, Signal::STOP);
-    cluster.block_on(prepare(&alice, 1, Txn::put("b/k", "new"))).unwrap();
+    cluster.block_on(prepare(&alice, 1, Txn::put("b/k", "new"), TIMEOUT)).unwrap();
     // Restart the second shard in another network, from which only a client reaches the first shard.
     cluster.fleet_mut(2).kill(0);
     cluster.fleet(1).signal(0, Signal::CONT);
@@ -136,7 +136,9 @@ fn a_stale_read_is_as_old_as_a_prepared_write_of_its_key() {
     let cluster = two_shards();
     ok(&cluster, "write b/k old");
     cluster.fleet(1).signal(0, Signal::STOP);
-    cluster.block_on(prepare(cluster.operator.shard(2), 1, Txn::put("b/k", "new"))).unwrap();
+    cluster
+        .block_on(prepare(cluster.operator.shard(2), 1, Txn::put("b/k", "new"), TIMEOUT))
+        .unwrap();
     let read = |line: &str| {
         run(&cluster, &format!("read {line} --level stale --server {}", addresses(&cluster, 2)))
     };
@@ -166,11 +168,11 @@ fn a_transaction_locks_nothing_if_its_deciding_shard_is_already_down() {
 fn a_user_who_only_prepares_cannot_starve_a_writer_and_is_named() {
     let cluster = with_users();
     let mallory = cluster.client_with(2, cluster.credentials("mallory"));
-    cluster.block_on(prepare(&mallory, 0, Txn::get("b/k"))).unwrap();
+    cluster.block_on(prepare(&mallory, 0, Txn::get("b/k"), TIMEOUT)).unwrap();
     let _locking = Repeating::start(&cluster, move |round| {
         let mallory = mallory.clone();
         async move {
-            drop(prepare(&mallory, round, Txn::get("b/k")).await);
+            drop(prepare(&mallory, round, Txn::get("b/k"), BRIEF).await);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });

@@ -55,9 +55,16 @@ fn check_with_tls_and_failover(command: impl Fn(&str) -> Command) {
     for line in guide.lines().filter_map(|it| it.strip_prefix("quorate ")).filter(is_about_users) {
         root(line);
     }
-    let status: serde_json::Value = serde_json::from_str(&root("status --json")).unwrap();
-    let leading = status["nodes"].as_array().unwrap().iter().find(|it| it["role"] == "coordinator");
-    let coordinator = fleet.machine_of(&leading.unwrap()["pid"]).unwrap();
+    let mut coordinator = None;
+    wait_until("the cluster can lose its coordinator", || {
+        let output = as_root("status --json").output().unwrap();
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let mut nodes = status["nodes"].as_array().into_iter().flatten();
+        let leading = nodes.find(|it| it["role"] == "coordinator");
+        coordinator = leading.and_then(|it| fleet.machine_of(&it["pid"]));
+        status["may_lose"] == 1 && coordinator.is_some()
+    });
+    let coordinator = coordinator.unwrap();
     urls.rotate_left(coordinator);
     std::fs::create_dir(dir.join("ca")).unwrap();
     std::fs::copy(dir.join("quorate-certs/ca.pem"), dir.join("ca/ca.pem")).unwrap();

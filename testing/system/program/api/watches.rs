@@ -139,7 +139,7 @@ fn an_unanswered_write_is_not_called_unapplied() {
     let mut connection = quorate_harness::attacks::web::Connection::open(&ports[coordinator]);
     connection.0.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
     for other in (0..3).filter(|it| *it != coordinator) {
-        fleet.signal(other, rustix::process::Signal::STOP);
+        crate::block_on(fleet.pause(other));
     }
     connection.send("PUT /v1/kv/k", "", "new");
     let response = connection.response();

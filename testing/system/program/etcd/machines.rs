@@ -111,8 +111,13 @@ async fn check_ids_and_hashes(three: &Three) {
     };
     let first = hash(&three.channels[0], revision).await;
     for (channel, port) in three.channels.iter().zip(three.ports) {
-        let listed = members(channel).await.unwrap();
         let url = [format!("http://127.0.0.1:{port}")];
+        let listed = quorate_harness::eventually("it knows the ports of the others", async || {
+            let listed = members(channel).await.unwrap();
+            (listed.members.iter().filter(|it| it.client_ur_ls == url).count() == 1)
+                .then_some(listed)
+        })
+        .await;
         let own = listed.members.iter().find(|member| member.client_ur_ls == url).unwrap();
         let put: pb::PutResponse =
             call(channel, "/etcdserverpb.KV/Put", put_of("other", "")).await.unwrap();
