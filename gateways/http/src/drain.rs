@@ -6,6 +6,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -18,6 +19,9 @@ use tokio::time::timeout;
 
 /// Frames of this size or more do not count against their connection.
 const FREE_FRAME_BYTES: usize = 256;
+
+/// A client that pauses for longer has no frames under way. curl shows the response only once its upload is ended.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A body that is read even if it is dropped, for as long as its frames are small.
 pub(crate) struct DrainOnDrop {
@@ -62,7 +66,7 @@ impl Drop for DrainOnDrop {
 
 async fn drain(mut body: Body) {
     let mut total = 0;
-    while let Some(Ok(frame)) = body.frame().await {
+    while let Ok(Some(Ok(frame))) = timeout(SILENCE_MAX, body.frame()).await {
         let bytes = frame.data_ref().map_or(0, Bytes::len);
         total += bytes;
         if bytes >= FREE_FRAME_BYTES || total > COMMAND_BYTES_MAX {
