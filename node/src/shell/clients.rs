@@ -249,7 +249,11 @@ impl Clients {
                 }
                 _ if host.caught_up_store().is_none() => {}
                 _ => {
-                    audit::refusal(caller.origin(), &who, format_args!("denied: record a trace"));
+                    audit::refusal(
+                        caller.origin(),
+                        &who,
+                        format_args!("denied: {who} may not record a trace"),
+                    );
                     *reply =
                         TraceReply::Refused("permission denied; log in as an administrator".into());
                 }

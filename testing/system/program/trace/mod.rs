@@ -338,7 +338,8 @@ fn the_page_shows_a_real_run() {
 
     // Filter by key, and hide a host.
     stage.run("quorate.filter('key:own/1')");
-    let of_key = keys.iter().filter(|key| *key == "own/1").count();
+    let is_shown = |event: &usize| document["events"]["background"][*event] == 0;
+    let of_key = (0..events).filter(is_shown).filter(|event| keys[*event] == "own/1").count();
     assert_eq!(stage.state()["matched"], of_key);
     let lanes = stage.state()["lanes"].as_u64().unwrap();
     stage.run("quorate.hide('hosts', 'n4')");

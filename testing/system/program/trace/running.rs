@@ -146,7 +146,7 @@ fn the_write_of_a_killed_client_has_the_time_that_it_waited() {
     let _silent = std::net::TcpListener::bind(&fleet.addresses[0]).unwrap();
     let client = Process::spawn(&mut fleet.command(&words("write k v --timeout 5m --trace own")));
     let has_waited_seconds = || {
-        let text = quorate_harness::stdout(&fleet.run(&words("trace why own")));
+        let text = quorate_harness::stdout(&fleet.run(&words("trace why own --key k")));
         text.lines().count() == 1 && text.contains(" s: still waiting")
     };
     wait_until("the trace shows the wait", has_waited_seconds);

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use super::background::background;
 use super::lanes::lane_name;
 use super::question::events_of_request;
-use crate::read::{Event, NO_EVENT, Process, Trace, duration};
+use crate::read::{Event, EventRef, NO_EVENT, Process, Trace, duration};
 
 /// A timeline has at most this many requests, the slowest ones.
 const LISTED_MAX: usize = 20;
@@ -88,7 +88,8 @@ pub fn slowest_requests(
 ) -> io::Result<usize> {
     let is_about_key = |request: &Request| {
         let own = trace.events[request.first as usize].key.map(|key| trace.symbols.get(key));
-        key.is_none_or(|key| own == Some(key))
+        // A client that never connected may have wanted any key.
+        key.is_none_or(|key| own == Some(key)) || is_connecting(trace.event(request.first))
     };
     let requests: Vec<_> = requests(trace).into_iter().filter(is_about_key).take(limit).collect();
     for request in &requests {
@@ -126,8 +127,7 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
         let event = &trace.events[index as usize];
         let details = trace.event(index);
         if details.kind() == "waited" {
-            let us = details.field("us").and_then(|us| us.parse::<u32>().ok());
-            let took_ns = i64::from(us.unwrap_or(0)) * 1000;
+            let took_ns = waited_ns(details);
             let times = event.at - took_ns..=event.at;
             let failure = details.field("failed").map(|why| why.to_string());
             let answers =
@@ -175,6 +175,7 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
             all.push(Request { begin, first, last: index, took_ns, failure });
         }
     }
+    add_connecting(trace, &mut all);
     for first in BTreeSet::from_iter(open.into_values()) {
         let event = &trace.events[first as usize];
         let waits = failed.get(&(event.process, event.key)).map_or(&[][..], Vec::as_slice);
@@ -197,6 +198,30 @@ pub(super) fn requests(trace: &Trace) -> Vec<Request> {
     all.retain(|it| it.failure.is_none() || it.took_ns >= FAILED_NS_MIN);
     all.sort_by_key(|request| Reverse(request.took_ns));
     all
+}
+
+fn waited_ns(event: EventRef<'_>) -> i64 {
+    event.field("us").and_then(|us| us.parse::<u32>().ok()).map_or(0, |us| i64::from(us) * 1000)
+}
+
+fn is_connecting(event: EventRef<'_>) -> bool {
+    event.kind() == "waited" && event.field("for").as_deref() == Some("connect")
+}
+
+/// Adds the time in which a client connected to its first request, if that followed at once.
+fn add_connecting(trace: &Trace, requests: &mut [Request]) {
+    let process_of = |index: u32| trace.events[index as usize].process;
+    let mut connected = HashMap::new();
+    for event in trace.events().filter(|it| is_connecting(*it) && it.field("failed").is_none()) {
+        connected.entry(process_of(event.index())).or_insert(event);
+    }
+    for request in requests {
+        let Some(connected) = connected.remove(&process_of(request.last)) else { continue };
+        let since_ns = trace.event(request.last).at_ns() - connected.at_ns();
+        if (0..=request.took_ns + CONNECT_NS_MAX).contains(&since_ns) {
+            request.took_ns = request.took_ns.max(since_ns + waited_ns(connected));
+        }
+    }
 }
 
 /// Adds a period that ends last to sorted periods that do not overlap.

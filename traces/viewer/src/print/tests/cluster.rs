@@ -145,6 +145,23 @@ fn a_request_counts_from_the_first_attempt_but_not_while_the_client_is_idle() {
 }
 
 #[test]
+fn only_the_first_request_includes_the_time_to_connect() {
+    let mut scene = Scene::new();
+    scene.add("client-1", "client", 0).add("n1", "node", 0);
+    scene.after(900_000).step("client-1", "waited", |out| {
+        out.field("for", "connect").field("us", 900_000);
+    });
+    for _ in 0..2 {
+        message(&mut scene, ["client-1", "n1"], "store.read", "request", &[("key", "k")]);
+        message(&mut scene, ["n1", "client-1"], "store.read", "reply", &[("key", "k")]);
+    }
+    let mut text = Vec::new();
+    assert_eq!(slowest_requests(&scene.end(&[]).load(), None, 9, &mut text).unwrap(), 2);
+    let text = String::from_utf8(text).unwrap();
+    assert!(text.starts_with("read k took 900 ms") && text.contains("took 200 µs"), "{text}");
+}
+
+#[test]
 fn overlapping_failed_and_delayed_requests_have_their_own_times() {
     let mut scene = Scene::new();
     scene.add("n1", "node", 0);
