@@ -128,10 +128,15 @@ fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
             connection.send_etcd("auth/authenticate", "", &login);
             connection
         };
-        let mut guesses: Vec<_> = (0..800).map(guess).collect();
+        let guesses: Vec<_> = (0..800).map(guess).collect();
         // The port has closed the oldest connections, and refuses the newest guesses at once. A few of those get the
         // place of a check that has just ended.
-        assert!(guesses[700..].iter_mut().rev().any(|guess| guess.response().0 == 429));
+        let is_refused = |guess: &Connection| {
+            let mut start = [0; 12];
+            guess.0.get_ref().set_nonblocking(true).unwrap();
+            guess.0.get_ref().peek(&mut start).is_ok() && &start == b"HTTP/1.1 429"
+        };
+        quorate_harness::wait_until("a guess is refused", || guesses[700..].iter().any(is_refused));
         web::token(&machine.etcd, "bob", PASSWORD);
         let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
         assert!(grown < 256 << 20, "it grew by {grown} bytes");
