@@ -245,7 +245,9 @@ fn explain_and_why_describe_requests_and_elections() {
     for line in slow.lines() {
         assert!(line.starts_with("write own/1 took ") && line.contains("s: "), "{line}");
     }
-    assert!(slow.contains(" syncing the log on n") || slow.contains(" processing on n"), "{slow}");
+    // The slowest ones may all have waited for a takeover.
+    let (all, _) = run.trace(&["why", "traces", "--key", "own/1", "--limit", "100"]);
+    assert!(all.contains(" syncing the log on n") || all.contains(" processing on n"), "{all}");
 
     let none = quorate(run.dir(), &["trace", "why", "traces", "--key", "none"]).output().unwrap();
     assert_eq!(none.status.code(), Some(1), "{}", stderr(&none));
