@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
 use self::output::{Charge, Output, SLICE_BYTES, until_unread};
-use self::socket::Socket;
+use self::socket::{ReadTurn, Socket};
 use crate::logins::{Arrival, Logins};
 use crate::ticket::Credentials;
 
@@ -119,7 +119,9 @@ pub async fn serve<P: Protocol>(
             };
         async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge)) }
     });
-    let mut serving = pin!(server.serve_connection(TokioIo::new(Socket::new(socket)), service));
+    let turn = ReadTurn::default();
+    let socket = TokioIo::new(Socket::new(socket, turn.clone()));
+    let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
         let Some(idle_timeout) = P::IDLE_TIMEOUT else { return std::future::pending().await };
         sleep(FIRST_REQUEST_TIMEOUT).await;
@@ -129,11 +131,11 @@ pub async fn serve<P: Protocol>(
     };
     // A broken connection is normal: the client reconnects.
     tokio::select! {
-        () = until_unread(async { drop(serving.as_mut().await) }) => return,
+        () = until_unread(turn.run(serving.as_mut())) => return,
         () = idle => {}
     }
     serving.as_mut().graceful_shutdown();
-    let _ = timeout(CLOSE_TIMEOUT, until_unread(async { drop(serving.await) })).await;
+    let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;
 }
 
 fn head_bytes(request: &Request<Incoming>) -> usize {

@@ -1,24 +1,43 @@
 //! A gateway's socket: it fails if the client stops reading, and shares the thread with the other connections.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+/// The input that a connection may still read before the other tasks run.
+///
+/// The socket cannot tell by itself when they have run, because HTTP/2 polls it again for each request that it accepts.
+#[derive(Clone, Default)]
+pub(super) struct ReadTurn(Arc<AtomicUsize>);
+
+impl ReadTurn {
+    /// Runs a connection to its end, with a new turn each time that its task is polled.
+    pub(super) async fn run(&self, mut connection: Pin<&mut impl Future>) {
+        poll_fn(|cx| {
+            self.0.store(limits().read_turn_bytes, Ordering::Relaxed);
+            connection.as_mut().poll(cx).map(drop)
+        })
+        .await;
+    }
+}
+
 pub(super) struct Socket<S> {
     inner: S,
-    /// The input since the connection last waited.
-    read_bytes: usize,
+    turn: ReadTurn,
     /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: Unpin> Socket<S> {
-    pub(super) fn new(inner: S) -> Self {
-        Self { inner, read_bytes: 0, write_timeout: None }
+    pub(super) fn new(inner: S, turn: ReadTurn) -> Self {
+        Self { inner, turn, write_timeout: None }
     }
 
     fn poll_output<T>(
@@ -48,9 +67,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // HTTP/2 would otherwise read thousands of requests before the first one is charged.
-        let left = limits().read_turn_bytes.saturating_sub(self.read_bytes);
+        let left = self.turn.0.load(Ordering::Relaxed);
         if left == 0 {
-            self.read_bytes = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -58,7 +76,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         let read = Pin::new(&mut self.inner).poll_read(cx, &mut part);
         let bytes = part.filled().len();
         buffer.advance(bytes);
-        self.read_bytes = if read.is_ready() { self.read_bytes + bytes } else { 0 };
+        self.turn.0.store(left - bytes, Ordering::Relaxed);
         read
     }
 }
@@ -100,14 +118,26 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use std::task::Waker;
 
     use super::*;
 
     #[tokio::test]
-    async fn one_read_takes_at_most_one_turn_of_input() {
-        let input = vec![7; 1 << 20];
-        let mut socket = Socket::new(&input[..]);
-        assert_eq!(socket.read(&mut vec![0; 1 << 20]).await.unwrap(), limits().read_turn_bytes);
+    async fn a_task_reads_one_turn_of_input_however_often_it_polls() {
+        let (input, turn) = (vec![7; 1 << 20], ReadTurn::default());
+        let mut socket = Socket::new(&input[..], turn.clone());
+        let reading = std::pin::pin!(async {
+            let mut buffer = vec![0; 1 << 20];
+            for _ in 0..2 {
+                let mut read = ReadBuf::new(&mut buffer);
+                for _ in 0..5 {
+                    let _ = Pin::new(&mut socket)
+                        .poll_read(&mut Context::from_waker(Waker::noop()), &mut read);
+                }
+                assert_eq!(read.filled().len(), limits().read_turn_bytes);
+                tokio::task::yield_now().await;
+            }
+        });
+        turn.run(reading).await;
     }
 }
