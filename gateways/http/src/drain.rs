@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// Frames of this size or more do not count against their connection.
 const FREE_FRAME_BYTES: usize = 256;
 
-/// A client that pauses for longer has no frames under way. curl shows the response only once its upload is ended.
+/// A client that pauses for longer has no frames under way.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A body that is read even if it is dropped, for as long as its frames are small.
