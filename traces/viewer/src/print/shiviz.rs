@@ -35,8 +35,9 @@ pub fn shiviz(trace: &Trace, mut out: impl Write) -> io::Result<()> {
             }
         }
         let space = if event.text().is_empty() { "" } else { " " };
-        let text = event.text().replace(['\r', '\u{2028}', '\u{2029}'], " ");
-        writeln!(out, "}}\n{} {}{space}{text}", event.level(), event.kind())
+        let details = format!("{} {}{space}{}", event.level(), event.kind(), event.text());
+        // JavaScript ends a line at these characters too.
+        writeln!(out, "}}\n{}", details.replace(['\r', '\u{2028}', '\u{2029}'], " "))
     })
 }
 

@@ -259,6 +259,26 @@ fn a_span_may_end_in_a_later_file_than_it_began() {
     assert_eq!((spans[0].start_ns, spans[0].end_ns), (100_000, 200_000));
 }
 
+#[test]
+fn a_carriage_return_anywhere_in_a_log_does_not_split_an_event() {
+    let mut scene = Scene::new();
+    scene.add("node-1", "node", 0);
+    scene.after(10).step("node-1", "order", |out| {
+        out.field("key", "a");
+    });
+    scene.load();
+    let path = scene.dir().join("node-1.1.govec");
+    let intact = std::fs::read(&path).unwrap();
+    for at in 0..intact.len() {
+        let mut damaged = intact.clone();
+        damaged[at] = b'\r';
+        std::fs::write(&path, damaged).unwrap();
+        if let Ok(trace) = scene.try_load() {
+            assert!(!shivized(&trace).contains('\r'), "at byte {at}");
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
