@@ -134,6 +134,8 @@ pub struct Backup {
     setup_source: Option<Router>,
     options: ReadOptions,
     listing: Listing,
+    /// The keys that have been read, but not yet encoded.
+    page: Vec<Item>,
     stage: BackupStage,
     revision: Option<Revision>,
     /// The revision of each shard that holds some of the keys.
@@ -179,6 +181,7 @@ impl Backup {
             options,
             has_all_keys: range == Range::all(),
             listing: Listing::new(client, Get { at, ..Get::of(range) }, options),
+            page: Vec::new(),
             stage: BackupStage::Keys,
             revision: at,
             revisions: BTreeMap::new(),
@@ -236,7 +239,7 @@ impl Backup {
         self.setup_source.as_ref().unwrap_or(&self.client)
     }
 
-    /// Returns the next lines, or `None` once the backup is complete.
+    /// Returns the next lines, or `None` once the backup is complete. A backup cannot continue after a cancelled call.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.stage {
@@ -253,7 +256,7 @@ impl Backup {
 
     async fn next_keys(&mut self) -> Result<(), Error> {
         let is_first = self.listing.first().is_none();
-        let items = self.listing.next().await?;
+        let items = self.read_while_encoding().await?;
         if let Some(first) = self.listing.first() {
             self.revision = self.revision.or(Some(first.result.revision));
             self.age_ms = first.heard_ms_ago;
@@ -283,8 +286,22 @@ impl Backup {
             self.writer.begin(&self.as_of(), &provenance, ttls);
         }
         self.read_other_leases(&items).await?;
-        self.writer.keys(&items);
+        self.page = items;
         Ok(())
+    }
+
+    /// Reads the next page, while another thread encodes the previous one.
+    async fn read_while_encoding(&mut self) -> Result<Option<Vec<Item>>, Error> {
+        let mut writer = std::mem::take(&mut self.writer);
+        let page = std::mem::take(&mut self.page);
+        let encoding = tokio::task::spawn_blocking(move || {
+            writer.keys(&page);
+            // Freeing the keys here would contend for the allocator of the reading thread.
+            (writer, page)
+        });
+        let next = self.listing.next().await;
+        (self.writer, _) = encoding.await.expect("encoding does not panic");
+        next
     }
 
     /// Reads the settings from the registry or, if that has no leader, from a node.
