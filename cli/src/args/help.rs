@@ -1,10 +1,32 @@
-//! The layout of `--help`: commands in groups, and a command's own options before the shared ones.
+//! The layout of the help: the everyday commands, all commands in groups, and a command's own options before the shared ones.
 
 use std::fmt::Write as _;
 
 use clap::{Command, CommandFactory};
 
 use super::Cli;
+
+/// The commands of `quorate --help`. Their summaries are shorter than their own, so that all fit one screen.
+const EVERYDAY: [(&str, &str); 16] = [
+    ("demo", "Watch a write, an election and a repair on a real cluster"),
+    ("up", "Start a local cluster, and open a shell"),
+    ("down", "Stop the local cluster"),
+    ("read", "Print the value of a key"),
+    ("write", "Set the value of a key"),
+    ("delete", "Delete a key"),
+    ("list", "List the keys that have a prefix"),
+    ("watch", "Print changes as they happen"),
+    ("lock", "Run a command while holding a distributed lock"),
+    ("sleep", "Pause for the given time"),
+    ("serve", "Run one machine of a cluster: a server and a node"),
+    ("server", "Run only a server, which appoints the coordinator"),
+    ("node", "Run only a node, which stores the data"),
+    ("status", "Show the health of the cluster"),
+    ("backup", "Save all data to a file"),
+    ("recover", "Recover from a disaster, with the best data that is left"),
+];
+
+const INTRODUCTION: &str = "{about-with-newline}\n{usage-heading} {usage}\n";
 
 /// Each heading, with its commands.
 pub(super) const GROUPS: [(&str, &str); 8] = [
@@ -37,12 +59,25 @@ const SHARED: &str = "server tls user context trace trace-name timeout output js
 pub(super) fn command() -> Command {
     let command = Cli::command().mut_subcommands(with_shared_heading);
     let style = *command.get_styles().get_header();
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    let mut template = format!("{INTRODUCTION}\n{style}Everyday commands:{style:#}\n");
+    for (name, summary) in EVERYDAY {
+        let _ = writeln!(template, "  {name:9}{summary}");
+    }
+    template += "\n`quorate help COMMAND` explains a command. `quorate help --all` lists them all.";
+    command.help_template(template)
+}
+
+/// Returns the output of `quorate help --all`. To clap, any help is an error.
+pub(super) fn all() -> clap::Error {
+    let command = Cli::command();
+    let style = *command.get_styles().get_header();
+    let mut template = INTRODUCTION.to_owned();
     for (heading, entries) in groups(&command) {
         let _ = write!(template, "\n{style}{heading}:{style:#}\n{entries}");
     }
     let _ = write!(template, "\n{style}Options:{style:#}\n{{options}}{{after-help}}");
-    command.help_template(template)
+    let parsed = command.help_template(template).try_get_matches_from(["quorate", "--help"]);
+    parsed.expect_err("--help ends the parsing")
 }
 
 /// Moves the shared options of a command and its subcommands under a heading of their own.
@@ -91,8 +126,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_everyday_commands_exist_and_fit_one_screen() {
+        let mut command = command();
+        let help = command.render_long_help().to_string();
+        assert!(help.lines().count() < 24 && help.lines().all(|it| it.len() < 80), "{help}");
+        for (name, _) in EVERYDAY {
+            assert!(command.find_subcommand(name).is_some(), "{name}");
+        }
+    }
+
+    #[test]
     fn every_command_is_in_a_group() {
-        let help = command().render_help().to_string();
+        let help = all().to_string();
         assert!(!help.contains(UNGROUPED), "add the command to GROUPS:\n{help}");
         for listed in Cli::command().get_subcommands().filter(|it| !it.is_hide_set()) {
             assert!(help.contains(&format!("\n  {}", listed.get_name())), "{help}");

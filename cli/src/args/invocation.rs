@@ -20,6 +20,9 @@ pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error
         let arguments = [std::slice::from_ref(help), rest].concat();
         return Ok((Command::Ledger { arguments }, Format::Text));
     }
+    if matches!(words, [_, help, all] if help == "help" && all == "--all") {
+        return Err(help::all());
+    }
     let root = Cli::command();
     let words = options_after_command(&root, words);
     let matches = root.try_get_matches_from(&words).map_err(|error| match error.kind() {

@@ -205,7 +205,7 @@ fn every_shell_has_completions() {
 
 #[test]
 fn help_lists_the_exit_codes() {
-    let ended = run(&["--help"]);
+    let ended = run(&["help", "--all"]);
     assert_eq!(ended.code, 0);
     assert!(ended.stdout.contains("4 outcome unknown"), "{}", ended.stdout);
 }
