@@ -393,9 +393,14 @@ fn the_dashboard_shows_devices_their_messages_and_cursors() {
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--http", &http, "--mqtt", &mqtt]);
     fleet.wait_whole(1);
-    let mut browser = open(&http, "devices");
+    let mut browser = open(&http, "");
     let browser = &mut browser;
+    until(browser, "document.querySelector('.node')");
+    let is_listed = "document.querySelector('#sections').innerText.includes('Devices')";
+    assert_eq!(browser.run(is_listed), false);
     let _door = device(&mqtt, "front-door", "door/set");
+    until(browser, is_listed);
+    press(browser, "nav a", "Devices");
     drop(device(&mqtt, "<b>lamp", "lamp/#"));
     until(browser, "document.querySelector('#messages')?.dataset.after");
     fleet.run_ok(&["publish", "mqtt/lamp/set", "<i>on"]);

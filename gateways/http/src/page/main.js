@@ -2,6 +2,7 @@
 //
 // A section exports `{ id, title, open }`. `open(root, parameters)` fills `root` and returns `update(cluster)`. The frame
 // calls `update` with the response of /api/cluster after each poll, never concurrently. If it throws, the page shows the error.
+// A layer's section also exports `isUsed(cluster)`. Its link appears once that holds, or once the section is opened by its URL.
 
 import { showCluster, showError } from './banner.js'
 import { ask, h, sentence, urlParameters } from './ui.js'
@@ -16,14 +17,16 @@ const SECTIONS = [cluster, keys, leases, ...layers, users, settings]
 const POLL_MS = 700
 const $ = id => document.getElementById(id)
 
+const links = new Map(SECTIONS.map(it => [it, h('a', { href: '#' + it.id, hidden: layers.includes(it) }, it.title)]))
+
 let latest = null
 let refresh = () => {}
 
 function navigate() {
   const [id] = location.hash.slice(1).split('?')
   const section = SECTIONS.find(it => it.id === id) ?? SECTIONS[0]
-  $('sections').replaceChildren(...SECTIONS.map(it =>
-    h('a', { href: '#' + it.id, 'aria-current': it === section && 'page' }, it.title)))
+  for (const [it, link] of links) link.ariaCurrent = it === section ? 'page' : null
+  links.get(section).hidden = false
   const problem = h('p.problem', { hidden: true }), root = h('div.section.' + section.id)
   $('main').replaceChildren(problem, root)
   const update = section.open(root, urlParameters())
@@ -48,6 +51,7 @@ async function poll() {
     latest = await ask('cluster', { range: urlParameters().get('range') ?? '' })
     document.body.classList.remove('stale')
     showCluster(latest)
+    for (const layer of layers.filter(it => it.isUsed(latest))) links.get(layer).hidden = false
     refresh()
   } catch (error) {
     document.body.classList.add('stale')
@@ -58,6 +62,7 @@ async function poll() {
   setTimeout(poll, POLL_MS)
 }
 
+$('sections').replaceChildren(...links.values())
 addEventListener('hashchange', navigate)
 navigate()
 poll()

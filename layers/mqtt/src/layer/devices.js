@@ -94,4 +94,7 @@ function row(it) {
   return h('li.message', time(it.at_ms), h('b.mono', it.topic), payload, h('small.dim', facts.filter(Boolean).join(' · ')))
 }
 
-export default { id: 'devices', title: 'Devices', open }
+// An open port is not enough, because `quorate up` always opens one.
+const isUsed = ({ mqtt }) => mqtt?.online > 0 || mqtt?.sessions > 0
+
+export default { id: 'devices', title: 'Devices', open, isUsed }
