@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - spec seeds mutants
+          - spec seeds properties mutants
           - power releases costs attacks
           - watches comparison sites shards api
           - network upgrade boot floating
@@ -30,13 +30,13 @@ jobs:
           - audit release containers
           - fuzz
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
       # In a container, the checkout belongs to another user, and Git would refuse to read it.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
-      - uses: Swatinem/rust-cache@v2
+      - uses: Swatinem/rust-cache@98c8021b550208e191a6a3145459bfc9fb29c4c0 # v2.8.0
         with:
           key: ${{ matrix.parts }}
       - run: .ci/long ${{ matrix.parts }}
