@@ -23,7 +23,7 @@
 //!
 //! A client signs its request and sends it to all machines. The machines order the request with Tendermint, apply it to
 //! the same state machine that a cluster uses, and append it with its answer to a Merkle tree. Each machine signs the
-//! tree's root, and the client counts equal answers. `docs/guides/ledger.md` describes the guarantees and the formats.
+//! tree's root, and the client counts equal answers. `docs/guides/ledger.md` describes the guarantees.
 //!
 //! These modules do no I/O, and the simulator runs them. In reading order:
 //!

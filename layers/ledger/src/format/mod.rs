@@ -1,4 +1,4 @@
-//! Plain data: everything that is hashed, signed, stored or sent. `docs/guides/ledger.md` describes the bytes, and the
+//! Plain data: everything that is hashed, signed, stored or sent. `docs/internals/ledger-protocol.md` describes the bytes, and the
 //! vectors in `layers/ledger/tests/vectors` freeze them.
 //!
 //! The submodules are:
