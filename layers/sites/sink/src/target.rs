@@ -28,9 +28,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The session settings. A sink that hangs in a transaction must not hold its locks forever, and notices would only
-/// clutter the sink's log.
-const SESSION: &str =
-    "SET idle_in_transaction_session_timeout = '60s'; SET client_min_messages = error";
+/// clutter the sink's log. A commit must be durable, because its receipt makes a spool delete its lines.
+const SESSION: &str = "SET idle_in_transaction_session_timeout = '60s'; SET client_min_messages = error;
+    SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// The address of a database. It contains no password, so it is safe to display.
 #[derive(Clone, Debug)]

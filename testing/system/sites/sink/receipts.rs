@@ -105,6 +105,19 @@ fn a_sink_confirms_only_lines_that_it_has_stored() {
 }
 
 #[test]
+fn a_sink_commits_durably_even_if_that_is_not_the_default_of_its_database() {
+    let site = Site::start();
+    let url = site.schema("hasty") + "%20-csynchronous_commit%3Doff";
+    site.catch_up(&url, &[]);
+    site.postgres.query(
+        "ALTER TABLE hasty.changes ADD mode text DEFAULT current_setting('synchronous_commit')",
+    );
+    site.apply([put("k", "1")]);
+    site.catch_up(&url, &[]);
+    assert_eq!(site.postgres.query("SELECT mode FROM hasty.changes"), "local");
+}
+
+#[test]
 fn a_sink_of_all_keys_stores_no_receipt_and_deletes_it_with_its_position() {
     let site = Site::start();
     let sink = site.fleet.command(&["sink", "postgres", &site.postgres.url(), "--prefix="]);
