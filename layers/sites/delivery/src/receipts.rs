@@ -28,7 +28,8 @@ pub fn receipt_key(position_key: &Key) -> Key {
 /// Returns whether a key is a receipt. A sink stores no receipt, because each would cause the next.
 #[must_use]
 pub fn is_receipt(key: &Key) -> bool {
-    key.as_bytes().starts_with(RECEIPTS_PREFIX.as_bytes())
+    let position_key = key.as_bytes().strip_prefix(RECEIPTS_PREFIX.as_bytes());
+    position_key.is_some_and(|it| it.ends_with(POSITION_SUFFIX.as_bytes()))
 }
 
 /// Returns the transactions that confirm the batches among these changes. The changes are whole revisions, in order,

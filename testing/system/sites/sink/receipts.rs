@@ -127,9 +127,11 @@ fn a_sink_of_all_keys_stores_no_receipt_and_deletes_it_with_its_position() {
     assert_eq!(device.finish(), 0);
     site.fleet.run_ok(&["delete", "sensors/a.spool"]);
     wait_until("the receipt is gone", || site.fleet.run_ok(&["list"]).is_empty());
-    site.apply([put("end", "1")]);
+    site.fleet.run_ok(&["write", "receipts/2027/1", "paid"]);
+    let refused = site.fleet.run(&["spool", "receipts/till", "--dir", "till"]);
+    assert!(stderr(&refused).contains("choose a key outside"), "{refused:?}");
     let keys = "SELECT string_agg(DISTINCT key_text, ' ') FROM changes";
-    site.wait_for(keys, "sensors/a sensors/a.spool sensors/end");
+    site.wait_for(keys, "receipts/2027/1 sensors/a sensors/a.spool");
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
-use quorate_delivery::RECEIPTS_PREFIX;
 use quorate_protocol::ids::ClusterId;
 
 use quorate_cli_common::args::{ConnectArgs, Format, parse_duration};
@@ -34,7 +33,7 @@ pub struct PostgresSink {
     #[arg(env = "QUORATE_DATABASE", hide_env_values = true)]
     pub(crate) url: String,
     /// The prefix of the keys to copy; '' means all keys
-    #[arg(long, value_parser = parse_prefix)]
+    #[arg(long)]
     pub(crate) prefix: String,
     /// The database of another sink with the same prefix, from which to copy changes that the
     /// cluster has compacted. May be repeated
@@ -71,15 +70,6 @@ pub struct PostgresSink {
     pub(crate) log_format: Format,
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-}
-
-fn parse_prefix(text: &str) -> Result<String, String> {
-    match text.starts_with(RECEIPTS_PREFIX) {
-        true => {
-            Err(format!("a sink stores no keys under {RECEIPTS_PREFIX}; choose another prefix"))
-        }
-        false => Ok(text.to_owned()),
-    }
 }
 
 /// Parses `--keep`, which requires a unit. Other options read a bare number as seconds, but here

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_delivery::POSITION_SUFFIX;
+use quorate_delivery::{POSITION_SUFFIX, RECEIPTS_PREFIX, is_receipt};
 use rustix::process::Signal;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -68,6 +68,11 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     if !args.no_sink && !position_key.ends_with(POSITION_SUFFIX) {
         return Err(Failure::usage(format!(
             "--position-key must end with {POSITION_SUFFIX}, so that sinks recognise it"
+        )));
+    }
+    if is_receipt(&position_key.as_str().into()) {
+        return Err(Failure::usage(format!(
+            "{position_key} is the name of a sink's receipt; choose a key outside {RECEIPTS_PREFIX}"
         )));
     }
     let cluster = ClusterTarget::with_login(&args.connect)?;
