@@ -119,9 +119,9 @@ async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Res
 /// The serial of the certificate to revoke, and its user if that is known.
 fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure> {
     let given = args.certificate.clone().unwrap_or_default();
-    if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
-        let is_ours = |it: Serial| it.issued() != Timestamp(0);
-        if !is_ours(serial) && tls.serial().is_some_and(is_ours) {
+    if let Some(serial) = given.to_str().and_then(|text| text.parse::<Serial>().ok()) {
+        // Other tools print a serial in other ways, and revoking the wrong one would go unnoticed.
+        if serial.issued() == Timestamp(0) {
             return Err(Failure::usage(format!(
                 "Quorate has not assigned the serial {serial}; for a certificate of a client authority, pass \
                  its serial from the audit log. For one of this cluster's authority, pass its file"

@@ -38,6 +38,8 @@ fn a_machine_uses_a_certificate_of_another_authority() {
     fleet.start(0, 1, &ready[1..]);
     wait_until("it is ready", || fleet.run(&ready).status.success());
     fleet.run_ok(&["write", "k", "v", "--tls", "tls"]);
+    let by_serial = fleet.run(&["certs", "revoke", &"9a".repeat(16), "--tls", "tls"]);
+    assert_eq!(by_serial.status.code(), Some(2), "it would have no effect");
 }
 
 #[test]
