@@ -241,7 +241,7 @@ impl Search {
             return ControlFlow::Break(());
         }
         let seen = weight(self.seen, self.by);
-        let is_leased = item.lease != LeaseId::NONE;
+        let is_leased = item.lease != LeaseId::NONE && item.ttl.is_none();
         // Do not split between two adjacent keys that both have leases, because they might belong to the queue of one
         // lock.
         let last = self.last.as_ref().filter(|(_, was_leased)| !(*was_leased && is_leased));
@@ -297,11 +297,11 @@ mod tests {
         }
     }
 
-    /// Runs a search over keys of equal weight. Keys that end with `!` have a lease.
+    /// Runs a search over keys of equal weight. Keys that end with `!` have a lease, and those with `~` a TTL.
     fn cut(keys: &[String], wanted: u64) -> Option<(Option<String>, u64)> {
         let mut search = Search::new(Measure::Load, wanted);
         let _ = keys.iter().try_for_each(|key| {
-            let lease = LeaseId(key.ends_with('!').into());
+            let lease = LeaseId(key.ends_with(['!', '~']).into());
             search.next(&Item {
                 key: key.as_str().into(),
                 value: Default::default(),
@@ -310,7 +310,7 @@ mod tests {
                 modified: Default::default(),
                 changes: 1,
                 lease,
-                ttl: None,
+                ttl: key.ends_with('~').then(Default::default),
                 time: Default::default(),
             })
         });
@@ -330,6 +330,7 @@ mod tests {
         let locked = [keys("a/", 70, "!"), keys("b/", 70, "")].concat();
         assert_eq!(cut(&locked, 50), Some((Some("b".to_owned()), 70)));
         assert_eq!(cut(&locked, 20), None);
+        assert_eq!(cut(&keys("a/", 70, "~"), 20), Some((Some("a/02".to_owned()), 20)));
         assert_eq!(cut(&[], 20), None);
     }
 }
