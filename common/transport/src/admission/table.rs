@@ -142,13 +142,15 @@ impl State {
 
     fn log_in(&mut self, id: SlotId, owner: Owner, source: Source) -> Result<LoginCount, Full> {
         if let Some((known, _)) = self.connections.slots.get(&id) {
-            // A connection that carries several users belongs to a proxy. None of them must lose it for the others.
+            // A connection that carries several users at once belongs to a proxy. None of them must lose it for the others.
+            // One that carries them in turn, as in a pool for HTTP/1, belongs to its current user.
             let proxy = Owner::Source(source);
             if *known != owner
                 && *known != proxy
                 && let Some(occupant) = self.connections.remove(id)
             {
-                self.connections.insert(proxy, id, occupant);
+                let is_shared = occupant.requests.load(Ordering::Relaxed) > 1;
+                self.connections.insert(if is_shared { proxy } else { owner }, id, occupant);
             }
             return Ok(LoginCount::Later);
         }
@@ -424,9 +426,23 @@ mod tests {
     fn a_user_cannot_lose_the_connection_of_a_proxy() {
         let table = Arc::new(Table::new(PortLimits::new(9, 3)));
         let proxy = connect(&table, "bob").unwrap();
+        proxy.begin_requests(2);
         assert_eq!(proxy.log_in(&user("ann")), Ok(LoginCount::Later));
+        proxy.end_requests(2);
         let _own: Vec<_> = (0..9).map(|_| connect(&table, "ann")).collect();
         assert!(!proxy.is_evicted());
+    }
+
+    #[test]
+    fn the_pooled_connections_of_a_proxy_count_against_their_current_users() {
+        let table = Arc::new(Table::new(PortLimits::new(9, 4)));
+        let pool = ["bob", "ann", "ann", "ann"].map(|name| {
+            let slot = connect(&table, "earlier").unwrap();
+            slot.begin_requests(1);
+            slot.log_in(&user(name)).map(|_| slot).unwrap()
+        });
+        let _next = connect(&table, "carol").unwrap();
+        assert_eq!(evicted(&pool), [1]);
     }
 
     #[test]
