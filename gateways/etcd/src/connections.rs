@@ -25,11 +25,6 @@ const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 /// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
 const STREAMS_MAX: u32 = 10_000;
 
-/// The maximum number of calls that a client can cancel before the gateway reads them. The gateway closes a connection
-/// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
-/// the pause arrive at once.
-const CANCELLED_MAX: usize = 1_024;
-
 /// The interval between pings on HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -46,7 +41,6 @@ impl Protocol for Port {
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .initial_connection_window_size(limits().etcd_window_bytes)
-            .max_pending_accept_reset_streams(CANCELLED_MAX)
             .max_concurrent_streams(STREAMS_MAX);
     }
 

@@ -80,6 +80,7 @@ use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::port::serve_each;
 use quorate_transport::sync::Mutex;
+use quorate_transport::tls::Audience;
 use quorate_transport::wire::wrong_port::HelloGuard;
 use quorate_transport::{KnownCluster, OwnNode, boxed};
 use tokio::net::TcpListener;
@@ -145,6 +146,7 @@ pub async fn serve(
     let scrapes = Turns::new(SCRAPES_MAX, 1);
     let counts = Counts::default();
     let port = Arc::new(Port { gateway: gateway.clone(), hosts, metrics, scrapes, counts });
+    let tls = tls.map(|tls| (tls, Audience::Programs));
     let serving = serve_each(listener, tls, limits().etcd, move |socket, visitor| {
         web::serve(port.clone(), WithoutAuthority::new(HelloGuard::new(socket, *b"etcd")), visitor)
     });

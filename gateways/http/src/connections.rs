@@ -19,6 +19,7 @@ use quorate_transport::admission::account::Urgency;
 use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, HTTP_WINDOW_BYTES, limits};
 use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::port::serve_each;
+use quorate_transport::tls::Audience;
 use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 use tower_service::Service as _;
@@ -52,7 +53,8 @@ pub(crate) async fn serve(
     let http = Arc::new(Http { gateway, routes });
     let serve =
         move |socket, visitor| web::serve(http.clone(), HelloGuard::new(socket, *b"HTTP"), visitor);
-    serve_each(listener, tls.map(PortTls::Cluster), limits().http, serve).await
+    let tls = tls.map(|tls| (PortTls::Cluster(tls), Audience::Web));
+    serve_each(listener, tls, limits().http, serve).await
 }
 
 impl Protocol for Http {

@@ -227,7 +227,8 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
         machine
             .credentials("machine")
             .tls
-            .map(quorate_transport::listen::certificate::PortTls::Cluster),
+            .map(quorate_transport::listen::certificate::PortTls::Cluster)
+            .zip(Some(quorate_transport::tls::Audience::Web)),
         limits().http,
         serve,
     ));
@@ -442,12 +443,12 @@ fn fleet_with_tls(more: &[&str]) -> Fleet {
 const MACHINE_TLS: [&str; 2] = ["--tls", "quorate-certs/machine"];
 
 #[test]
-fn the_http_port_speaks_every_version_that_its_tls_offers() {
+fn the_http_port_prefers_http_1_so_that_no_proxy_shares_a_connection() {
     // Listen on all interfaces, because the port does not use TLS on a loopback address.
     let port = free_pair();
     let fleet = fleet_with_tls(&["--http", &format!("0.0.0.0:{port}")]);
     let host = format!("machine.quorate.internal:{port}");
-    for (flag, version) in [("--http2", "2"), ("--http1.1", "1.1")] {
+    for flag in ["--http2", "--http1.1"] {
         let mut curl = std::process::Command::new("curl");
         curl.current_dir(fleet.dir()).args(["-sS", "--noproxy", "*", "--max-time", "30", flag]);
         curl.args(["--cacert", "quorate-certs/ca.pem", "--resolve", &format!("{host}:127.0.0.1")]);
@@ -455,7 +456,7 @@ fn the_http_port_speaks_every_version_that_its_tls_offers() {
         let output = curl.output().unwrap();
         let text = stdout(&output);
         assert!(text.contains("\nquorate_may_lose 0\n"), "{flag}: {}", stderr(&output));
-        assert!(text.ends_with(&format!("version {version}")), "{flag}");
+        assert!(text.ends_with("version 1.1"), "{flag}");
         assert_frozen_metrics(&text, "tls");
     }
 }

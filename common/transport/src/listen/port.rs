@@ -192,7 +192,7 @@ pub struct Visitor {
 /// Serves each connection of another protocol in its own task.
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
-    tls: Option<PortTls>,
+    tls: Option<(PortTls, Audience)>,
     limits: PortLimits,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
@@ -200,11 +200,11 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
         let tls = tls.clone();
         async move {
             prepare_accepted(&stream)?;
-            let Some(tls) = tls else {
+            let Some((tls, audience)) = tls else {
                 return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
             };
             let handshake =
-                turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, Audience::Programs));
+                turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, audience));
             match in_time(dialer, handshake).await? {
                 Ok(secured) => Ok(secured),
                 Err((stream, why)) => Err(refuse(stream, dialer, why).await),

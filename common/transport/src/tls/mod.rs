@@ -128,15 +128,19 @@ pub struct Tls {
 
 /// The kind of clients that connect to a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Audience {
+pub enum Audience {
     /// Ordinary programs, which must use TLS 1.3.
     Programs,
+    /// The same, but they get HTTP/1.1 if they offer it. With HTTP/2, a proxy would put several users on one connection,
+    /// which one malformed header closes.
+    Web,
     /// Devices. Many support only TLS 1.2, and some request a vendor-specific application protocol (ALPN).
     Devices,
 }
 
 struct Acceptors {
     programs: TlsAcceptor,
+    web: TlsAcceptor,
     devices: TlsAcceptor,
 }
 
@@ -187,7 +191,11 @@ impl Tls {
             modified: SystemTime::UNIX_EPOCH,
             authority: None,
             connector: TlsConnector::from(Arc::new(client)),
-            acceptors: Some(Acceptors { programs: acceptor.clone(), devices: acceptor }),
+            acceptors: Some(Acceptors {
+                programs: acceptor.clone(),
+                web: acceptor.clone(),
+                devices: acceptor,
+            }),
             owner: Principal::Unauthenticated,
             serial: None,
             expires: None,
@@ -327,6 +335,7 @@ impl Tls {
     ) -> Result<(Socket, Option<Principal>), (io::Error, TcpStream)> {
         let acceptor = self.current().acceptors.as_ref().map(|it| match audience {
             Audience::Programs => it.programs.clone(),
+            Audience::Web => it.web.clone(),
             Audience::Devices => it.devices.clone(),
         });
         let Some(acceptor) = acceptor else {
@@ -392,6 +401,7 @@ impl Loaded {
         };
         let acceptors = Acceptors {
             programs: acceptor(Audience::Programs)?,
+            web: acceptor(Audience::Web)?,
             devices: acceptor(Audience::Devices)?,
         };
         Ok(Self {
@@ -437,9 +447,11 @@ fn acceptor(
     authority: Arc<RootCertStore>,
     (chain, key): (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
 ) -> Result<TlsAcceptor, String> {
-    let versions: &[_] = match audience {
-        Audience::Programs => &[&TLS13],
-        Audience::Devices => &[&TLS13, &TLS12],
+    // Quorate's own processes do not negotiate a protocol.
+    let (versions, protocols): (&[_], &[&str]) = match audience {
+        Audience::Programs => (&[&TLS13], &["h2", "http/1.1"]),
+        Audience::Web => (&[&TLS13], &["http/1.1", "h2"]),
+        Audience::Devices => (&[&TLS13, &TLS12], &[]),
     };
     let verifier = WebPkiClientVerifier::builder_with_provider(authority, provider.clone())
         .allow_unauthenticated()
@@ -451,10 +463,7 @@ fn acceptor(
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(|error| error.to_string())?;
-    if audience == Audience::Programs {
-        // For browsers and gRPC. Quorate's own processes do not negotiate a protocol.
-        config.alpn_protocols = ["h2", "http/1.1"].map(Into::into).to_vec();
-    }
+    config.alpn_protocols = protocols.iter().copied().map(Into::into).collect();
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 

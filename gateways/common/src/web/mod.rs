@@ -37,6 +37,11 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a closing connection has to finish a request that has just arrived.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The maximum number of calls that a client can cancel before the gateway reads them. The gateway closes a connection
+/// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
+/// the pause arrive at once.
+const CANCELLED_MAX: usize = 1_024;
+
 /// What a gateway says about a request from its head alone.
 #[derive(Debug)]
 pub struct Head {
@@ -92,7 +97,10 @@ pub async fn serve<P: Protocol>(
     let mut server = auto::Builder::new(Executor(visitor.clone()));
     // Without `writev`, hyper would copy each response into a buffer that counts against no account.
     server.http1().writev(true);
-    server.http2().max_send_buf_size(4 * SLICE_BYTES);
+    server
+        .http2()
+        .max_send_buf_size(4 * SLICE_BYTES)
+        .max_pending_accept_reset_streams(CANCELLED_MAX);
     P::configure(&mut server);
     let refusals = accounts().refusals.part(usize::MAX);
     let was_used = AtomicBool::new(false);

@@ -191,7 +191,7 @@ impl PortCertificate {
             Err(error) => return Err((stream, Some(error.to_string()))),
         };
         let acceptor = match audience {
-            Audience::Programs => &loaded.programs,
+            Audience::Programs | Audience::Web => &loaded.programs,
             Audience::Devices => &loaded.devices,
         };
         let accepted = acceptor.accept(RecordStream::new(stream)).into_fallible().await;
