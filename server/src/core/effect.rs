@@ -54,6 +54,6 @@ pub enum StopReason {
     LostState(String),
 }
 
-const LOST: &str = "the server's state was lost or restored from an old copy. Restore the newest \
-    copy. If there is none, empty this server's own directory, start it again, and run `quorate \
-    recover`: see docs/runbooks/recover.md";
+const LOST: &str = "the server's state was lost or restored from an old copy. Never start a \
+    server from a copy. Empty this server's own directory, and start it again. Unless the other \
+    servers are a majority, then run `quorate recover`: see docs/runbooks/recover.md";
