@@ -1,4 +1,4 @@
-"""Runs Quorate or etcd as three machines, and calls them through etcd's JSON API. Shared by `failover`, `bulk` and `web`."""
+"""Runs Quorate or etcd as three machines, and calls them through etcd's JSON API. Shared by the scripts that compare programs."""
 
 import argparse
 import base64
