@@ -24,7 +24,7 @@ jobs:
   release:
     needs: gate
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     permissions:
       contents: write
       packages: write
@@ -38,8 +38,8 @@ jobs:
         with:
           environment-name: release
           create-args: kubernetes-helm syft
-      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu
-      - run: rustup toolchain install 1.95 --target aarch64-unknown-linux-gnu && rustup default 1.95
+      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu wrk
+      - run: rustup toolchain install 1.95 --component llvm-tools --target aarch64-unknown-linux-gnu && rustup default 1.95
       - run: deploy/publish build
         shell: bash -el {0}
       - uses: actions/attest-build-provenance@e8998f949152b193b063cb0ec769d69d929409be # v2.4.0
