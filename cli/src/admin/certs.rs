@@ -120,8 +120,12 @@ async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Res
 fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure> {
     let given = args.certificate.clone().unwrap_or_default();
     if let Some(serial) = given.to_str().and_then(|text| text.parse::<Serial>().ok()) {
-        // Other tools print a serial in other ways, and revoking the wrong one would go unnoticed.
-        if serial.issued() == Timestamp(0) {
+        let is_ours = |it: Serial| it.issued() != Timestamp(0);
+        // Another tool issues only the certificates of machines. Quorate knows a serial whose first bit is set by another
+        // number, which begins with a zero byte.
+        let may_be_foreign =
+            !tls.serial().is_some_and(is_ours) && args.of.is_none() && serial.0[0] < 0x80;
+        if !is_ours(serial) && !may_be_foreign {
             return Err(Failure::usage(format!(
                 "Quorate has not assigned the serial {serial}; for a certificate of a client authority, pass \
                  its serial from the audit log. For one of this cluster's authority, pass its file"
