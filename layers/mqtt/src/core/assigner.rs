@@ -25,8 +25,7 @@ use super::work::{FairQueue, ITEM_NS, LOOKUP_NS, Work};
 const GROUP_OPERATIONS_MAX: usize = 128;
 const OPERATIONS_MAX: usize = 192;
 
-/// The number of assignments without a holder at which a group waits for a reader of its parent topic. If no reader is
-/// online, the group drops further messages of that topic instead.
+/// The number of assignments without a holder at which a group waits for a reader of its parent topic.
 const UNHELD_MAX: usize = 256;
 
 /// The state is valid only while the router's transactions succeed, because a search runs ahead of the stored position.
@@ -68,7 +67,6 @@ struct GroupTurn<'a> {
     takers: BTreeSet<Taker>,
     /// The topic `a` of the filter `a/#`, if any member may read it. It is outside the group's prefix.
     parent: Option<&'a str>,
-    is_parent_reader_online: bool,
     operations: Vec<Operation>,
     dropped: usize,
 }
@@ -153,7 +151,6 @@ impl Assigner {
                 head,
                 takers: BTreeSet::new(),
                 parent: None,
-                is_parent_reader_online: false,
                 operations: Vec::new(),
                 dropped: 0,
             };
@@ -210,7 +207,6 @@ impl GroupTurn<'_> {
             };
             let held = group.held.get(&Some(member.clone())).map_or(0, BTreeSet::len);
             let may_read_parent = readers.verdict(member, &parent_key) == Verdict::Allowed;
-            self.is_parent_reader_online |= may_read_parent;
             self.offer(Taker { held, order, member: member.clone(), may_read_parent });
         }
         for (holder, held) in &group.held {
@@ -305,18 +301,14 @@ impl GroupTurn<'_> {
             let is_wanted = mirror.log.get(next).is_some_and(|it| it.place.revision > since);
             if is_wanted {
                 let taker = self.taker_for(next, mirror);
-                if taker.is_some() || unheld < UNHELD_MAX {
-                    unheld += usize::from(taker.is_none());
-                    self.put(next, taker);
-                } else if self.is_parent_reader_online {
+                if taker.is_none() && unheld >= UNHELD_MAX {
                     break Awaits::Change;
-                } else {
-                    self.dropped += 1;
                 }
+                unheld += usize::from(taker.is_none());
+                self.put(next, taker);
             }
             position = next;
-            let has_skipped = !is_wanted || self.dropped > 0;
-            if has_skipped && work.is_turn_over() {
+            if !is_wanted && work.is_turn_over() {
                 break Awaits::Turn;
             }
         };
