@@ -121,8 +121,8 @@ fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure
     let given = args.certificate.clone().unwrap_or_default();
     if let Some(serial) = given.to_str().and_then(|text| text.parse::<Serial>().ok()) {
         let is_ours = |it: Serial| it.issued() != Timestamp(0);
-        // Another tool issues only the certificates of machines. Quorate knows a serial whose first bit is set by another
-        // number, which begins with a zero byte.
+        // An external authority issues only machine certificates. DER puts a zero byte before a serial whose highest bit
+        // is set, so such a serial never matches in the form that OpenSSL prints.
         let may_be_foreign =
             !tls.serial().is_some_and(is_ours) && args.of.is_none() && serial.0[0] < 0x80;
         if !is_ours(serial) && !may_be_foreign {

@@ -6,7 +6,7 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-/// The commands of `quorate --help`. Their summaries are shorter than their own, so that all fit one screen.
+/// The commands of `quorate --help`. Each has a short summary here, so that the list fits one screen.
 const EVERYDAY: [(&str, &str); 16] = [
     ("demo", "Watch a write, an election and a repair on a real cluster"),
     ("up", "Start a local cluster, and open a shell"),

@@ -131,7 +131,7 @@ pub struct Tls {
 pub enum Audience {
     /// Ordinary programs, which must use TLS 1.3.
     Programs,
-    /// The same, but they get HTTP/1.1 if they offer it. With HTTP/2, a proxy would put several users on one connection,
+    /// HTTP clients, which get HTTP/1.1 if they offer it. With HTTP/2, a proxy would put several users on one connection,
     /// which one malformed header closes.
     Web,
     /// Devices. Many support only TLS 1.2, and some request a vendor-specific application protocol (ALPN).
