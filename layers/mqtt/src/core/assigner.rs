@@ -15,7 +15,7 @@ use super::log::{Found, Search};
 use super::message::Message;
 use super::mirror::{Mirror, Update};
 use super::readers::Verdict;
-use super::records::{self, Assignment, AssignmentId, Head, SessionId};
+use super::records::{self, Assignment, AssignmentId, GroupPosition, Head, SessionId};
 use super::shared::Shared;
 use super::subscriptions::Subscriptions;
 use super::topic;
@@ -24,9 +24,6 @@ use super::work::{FairQueue, ITEM_NS, LOOKUP_NS, Work};
 /// The number of operations that ends the turn of a group, and the number after which a transaction serves no further group.
 const GROUP_OPERATIONS_MAX: usize = 128;
 const OPERATIONS_MAX: usize = 192;
-
-/// The number of assignments without a holder at which a group waits for a reader of its parent topic.
-const UNHELD_MAX: usize = 256;
 
 /// The state is valid only while the router's transactions succeed, because a search runs ahead of the stored position.
 #[derive(Debug, Default)]
@@ -65,8 +62,10 @@ struct GroupTurn<'a> {
     head: &'a mut Head,
     /// The online members that may read the group's prefix and have a free slot, the least busy first.
     takers: BTreeSet<Taker>,
-    /// The topic `a` of the filter `a/#`, if any member may read it. It is outside the group's prefix.
+    /// The topic `a` of the filter `a/#`, if the log has such messages. It is outside the group's prefix.
     parent: Option<&'a str>,
+    /// Whether any member, online or not, may read that topic.
+    has_parent_reader: bool,
     operations: Vec<Operation>,
     dropped: usize,
 }
@@ -151,6 +150,7 @@ impl Assigner {
                 head,
                 takers: BTreeSet::new(),
                 parent: None,
+                has_parent_reader: false,
                 operations: Vec::new(),
                 dropped: 0,
             };
@@ -185,15 +185,16 @@ impl GroupTurn<'_> {
         }
         work.spend((group.online.len() + group.held.len()) as u64 * 3 * LOOKUP_NS);
         let keys = topic::keys_of_group(mirror.prefix(), self.name);
-        let parent = topic::shared_filter(self.name).and_then(|it| it.strip_suffix("/#"));
+        let parent = topic::parent_of_group(self.name);
+        self.parent = parent.filter(|it| mirror.log.of_topic(it, 0).next().is_some());
         let parent_key = Range::Key(topic::key(mirror.prefix(), parent.unwrap_or_default()));
-        for member in group.members.iter().take_while(|_| parent.is_some()) {
+        for member in group.members.iter().take_while(|_| self.parent.is_some()) {
             work.spend(2 * LOOKUP_NS);
             match readers.verdict(member, &parent_key) {
                 Verdict::Unknown { .. } => return Awaits::Permissions,
                 Verdict::Denied => {}
                 Verdict::Allowed => {
-                    self.parent = parent;
+                    self.has_parent_reader = true;
                     break;
                 }
             }
@@ -214,6 +215,12 @@ impl GroupTurn<'_> {
                 // An offline member keeps its messages for its return. Any other connection would wait behind them.
                 let is_offline = |it| group.members.contains(it) && !group.is_online(it);
                 self.hand_over(held, holder.as_ref().is_none_or(is_offline), mirror);
+            } else if let Some(holder) = holder.as_ref().filter(|_| self.parent.is_some())
+                && readers.verdict(holder, &parent_key) == Verdict::Denied
+            {
+                work.spend(held.len() as u64 * LOOKUP_NS);
+                let unreadable = held.iter().filter(|id| self.is_parent(id.message, mirror));
+                self.hand_over(&unreadable.copied().collect(), false, mirror);
             }
         }
         self.pull(group, search, mirror, work)
@@ -237,7 +244,10 @@ impl GroupTurn<'_> {
             return Awaits::Change;
         }
         let wanted = Subscriptions::of_group(self.name, since);
-        let mut position = group.position;
+        let passed = group.passed(self.name, &mirror.log).count();
+        work.spend(passed as u64 * LOOKUP_NS / 16);
+        self.dropped += passed;
+        let mut position = group.position.main;
         let is_drained = loop {
             position = match search.next(&mirror.log, (&wanted, 0), position, work) {
                 Found::Message(number) => number,
@@ -250,7 +260,8 @@ impl GroupTurn<'_> {
                 break false;
             }
         };
-        let moved = (position > group.position)
+        let position = GroupPosition::at(position);
+        let moved = (position != group.position)
             .then(|| records::put(records::position_key(self.name), &position));
         if !is_drained {
             self.operations.extend(moved);
@@ -273,12 +284,13 @@ impl GroupTurn<'_> {
             if self.is_full() || (may_stay && self.takers.is_empty()) {
                 return;
             }
-            let taker = self.taker_for(id.message, mirror);
-            if may_stay && taker.is_none() {
-                continue;
-            }
             // The new assignment comes first. A feed can stop within a revision, and the message would look unneeded.
-            self.put(id.message, taker);
+            if !self.place(id.message, mirror) {
+                if may_stay {
+                    continue;
+                }
+                self.put(id.message, None);
+            }
             self.operations.push(records::delete(Range::Key(id.key())));
         }
     }
@@ -287,8 +299,13 @@ impl GroupTurn<'_> {
     fn pull(&mut self, group: &Group, search: &mut Search, mirror: &Mirror, work: &Work) -> Awaits {
         let Some(since) = group.since() else { return Awaits::Change };
         let wanted = Subscriptions::of_group(self.name, since);
-        let mut position = group.position;
-        let mut unheld = group.held.get(&None).map_or(0, BTreeSet::len);
+        let mut position = group.position.main;
+        let waiting = group.passed(self.name, &mirror.log).enumerate().find(|(count, number)| {
+            work.spend(LOOKUP_NS);
+            *count >= GROUP_OPERATIONS_MAX || self.is_full() || !self.place(*number, mirror)
+        });
+        // The first message of the parent topic that stays behind. The later ones must not overtake it.
+        let mut waiting = waiting.map(|(_, number)| number);
         let awaits = loop {
             if self.takers.is_empty() || self.is_full() {
                 break Awaits::Change;
@@ -299,29 +316,39 @@ impl GroupTurn<'_> {
                 Found::Unfinished => break Awaits::Turn,
             };
             let is_wanted = mirror.log.get(next).is_some_and(|it| it.place.revision > since);
-            if is_wanted {
-                let taker = self.taker_for(next, mirror);
-                if taker.is_none() && unheld >= UNHELD_MAX {
-                    break Awaits::Change;
-                }
-                unheld += usize::from(taker.is_none());
-                self.put(next, taker);
+            let must_wait = waiting.is_some() && self.is_parent(next, mirror);
+            let assigned = self.operations.len();
+            if is_wanted && !must_wait && !self.place(next, mirror) {
+                waiting = Some(next);
             }
             position = next;
-            if !is_wanted && work.is_turn_over() {
+            if self.operations.len() == assigned && work.is_turn_over() {
                 break Awaits::Turn;
             }
         };
-        if position > group.position {
+        let position =
+            GroupPosition { main: position, parent: waiting.map_or(position, |it| it - 1) };
+        if position != group.position {
             self.operations.push(records::put(records::position_key(self.name), &position));
         }
         awaits
     }
 
-    fn taker_for(&self, message: u64, mirror: &Mirror) -> Option<Taker> {
-        let is_parent =
-            mirror.log.get(message).is_some_and(|it| Some(&*it.content.topic) == self.parent);
-        self.takers.iter().find(|it| it.may_read_parent || !is_parent).cloned()
+    fn is_parent(&self, message: u64, mirror: &Mirror) -> bool {
+        self.parent.is_some_and(|topic| {
+            mirror.log.get(message).is_some_and(|it| *it.content.topic == *topic)
+        })
+    }
+
+    /// Gives a message to a free slot, or drops it if no member may read it. Returns `false` if the message must wait.
+    fn place(&mut self, message: u64, mirror: &Mirror) -> bool {
+        let is_parent = self.is_parent(message, mirror);
+        match self.takers.iter().find(|it| it.may_read_parent || !is_parent) {
+            Some(taker) => self.put(message, Some(taker.clone())),
+            None if self.has_parent_reader || self.takers.is_empty() => return false,
+            None => self.dropped += 1,
+        }
+        true
     }
 
     fn put(&mut self, message: u64, taker: Option<Taker>) {

@@ -23,7 +23,7 @@ use quorate_protocol::time::Timestamp;
 use super::message::Message;
 use super::readers::Verdict;
 use super::recipients::{Recipient, filters_of, next_recipient};
-use super::records::SessionId;
+use super::records::{GroupPosition, SessionId};
 use super::shared::Shared;
 use super::topic;
 use super::work::{ITEM_NS, LOOKUP_NS};
@@ -110,7 +110,7 @@ struct Need {
     /// One of the owner's sessions, which identifies the user.
     session: SessionId,
     /// The lowest position and the earliest subscription among the owner's sessions.
-    position: u64,
+    position: GroupPosition,
     since: Revision,
     may_read: bool,
     /// The newest chosen message that the owner loses.
@@ -273,7 +273,7 @@ impl Eviction {
         let id = &next.session;
         let need = self.owners.get(id.owner()).and_then(|owner| summary.needs.get(owner));
         if let Some((number, revision)) = need.and_then(|need| need.lost) {
-            let is_hit = next.position < number && next.since < revision;
+            let is_hit = next.position.parent < number && next.since < revision;
             if is_hit && mirror.session(id).is_some_and(|it| !it.has_lost()) {
                 self.outcome.losers.insert(id.clone());
             }
@@ -310,8 +310,10 @@ impl Eviction {
                 }
             }
             shared.work.spend(LOOKUP_NS + summary.needs.len() as u64 * LOOKUP_NS / 16);
+            let is_parent = topic::parent(filter) == Some(name);
             for (owner, need) in &mut summary.needs {
-                if need.may_read && need.position < number && need.since < message.place.revision {
+                let is_behind = need.position.of(is_parent) < number;
+                if need.may_read && is_behind && need.since < message.place.revision {
                     visit(*owner, need);
                 }
             }
@@ -336,7 +338,8 @@ impl Eviction {
             let needs = &mut self.filters.get_mut(filter).expect("it was added above").needs;
             let new = Need { session, position, since, may_read: true, lost: None };
             let need = needs.entry(owner).or_insert(new);
-            need.position = need.position.min(position);
+            need.position.main = need.position.main.min(position.main);
+            need.position.parent = need.position.parent.min(position.parent);
             need.since = need.since.min(since);
             shared.work.spend(ITEM_NS);
             if shared.work.is_turn_over() {

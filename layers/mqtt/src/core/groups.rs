@@ -7,8 +7,9 @@ use std::sync::Arc;
 use quorate_protocol::ids::Revision;
 
 use super::filter_index::FilterIndex;
+use super::log::Log;
 use super::message::Message;
-use super::records::{Assignment, AssignmentId, SessionId};
+use super::records::{Assignment, AssignmentId, GroupPosition, SessionId};
 use super::topic;
 use super::work::{LOOKUP_NS, Work};
 
@@ -22,8 +23,7 @@ const ASSIGNMENT_BYTES: usize = 400;
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) record: Option<GroupRecord>,
-    /// All of the group's messages up to this number have been assigned.
-    pub(crate) position: u64,
+    pub(crate) position: GroupPosition,
     pub(crate) members: BTreeSet<SessionId>,
     /// The members that are online, sorted.
     pub(crate) online: Vec<SessionId>,
@@ -56,6 +56,17 @@ pub(crate) struct Groups {
 impl Group {
     pub(crate) fn since(&self) -> Option<Revision> {
         self.record.as_ref().map(|it| it.since)
+    }
+
+    /// Returns the unassigned messages of the parent topic that the main position has passed. `name` is this group's.
+    pub(crate) fn passed<'a>(
+        &self,
+        name: &str,
+        log: &'a Log,
+    ) -> impl Iterator<Item = u64> + use<'a> {
+        let GroupPosition { main, parent } = self.position;
+        let later = topic::parent_of_group(name).map(|topic| log.of_topic(topic, parent));
+        later.into_iter().flatten().take_while(move |number| *number <= main)
     }
 
     pub(crate) fn is_online(&self, member: &SessionId) -> bool {
@@ -138,7 +149,8 @@ impl Groups {
         sets.into_iter().flat_map(|(_, names)| names).filter_map(|name| {
             work.spend(LOOKUP_NS);
             let group = &self.groups[name];
-            (group.since()? < message.place.revision).then_some((group.position, name))
+            let is_parent = topic::parent_of_group(name) == Some(&message.content.topic);
+            (group.since()? < message.place.revision).then(|| (group.position.of(is_parent), name))
         })
     }
 

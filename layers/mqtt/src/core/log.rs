@@ -75,6 +75,11 @@ impl Log {
         later.next().map(|(number, message)| (*number, message))
     }
 
+    /// Returns the numbers of one topic's messages after a number.
+    pub(crate) fn of_topic(&self, topic: &str, after: u64) -> impl Iterator<Item = u64> + use<'_> {
+        self.by_topic.get(topic).into_iter().flat_map(move |it| it.range(after + 1..)).copied()
+    }
+
     /// Returns all messages of a session that follow its position. `own` is the session's publisher hash.
     pub(crate) fn all_for(
         &self,
@@ -235,8 +240,7 @@ fn stems_of(subscriptions: &Subscriptions, work: &Work) -> Vec<Stem> {
     for filter in subscriptions.filters() {
         work.spend(2 * LOOKUP_NS);
         let text = topic::literal_prefix(filter).to_owned();
-        // `a/#` also matches `a`.
-        if let Some(parent) = filter.strip_suffix("/#").filter(|it| !topic::has_wildcard(it)) {
+        if let Some(parent) = topic::parent(filter) {
             stems.push(Stem { text: parent.to_owned(), is_exact: true });
         }
         stems.push(Stem { text, is_exact: !topic::has_wildcard(filter) });

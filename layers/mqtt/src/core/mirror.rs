@@ -269,10 +269,14 @@ impl Mirror {
             for (name, group) in alike {
                 let Some(since) = group.since() else { continue };
                 let first = all.partition_point(|(number, it)| {
-                    *number <= group.position || it.place.revision <= since
+                    *number <= group.position.main || it.place.revision <= since
                 });
-                let bytes = all[first..].iter().map(|(_, it)| it.content.payload.len()).sum();
-                backlogs.insert(&***name, (all.len() - first, bytes));
+                let unheld = group.held.get(&None).into_iter().flatten().map(|id| id.message);
+                let earlier = unheld.chain(group.passed(name, &self.log));
+                let earlier = earlier.filter_map(|it| self.log.get(it)).map(Arc::as_ref);
+                let waiting = earlier.chain(all[first..].iter().map(|(_, it)| *it));
+                let sizes = waiting.map(|it| it.content.payload.len());
+                backlogs.insert(&***name, sizes.fold((0, 0), |sum, it| (sum.0 + 1, sum.1 + it)));
             }
         }
         backlogs
@@ -475,8 +479,8 @@ impl Mirror {
                 let position = item
                     .and_then(stored)
                     .map(|it| it.record)
-                    .filter(|it| records::is_plausible(*it));
-                self.groups.change(&name.into(), |group| group.position = position.unwrap_or(0));
+                    .filter(|it: &records::GroupPosition| it.is_plausible());
+                self.groups.change(&name.into(), |it| it.position = position.unwrap_or_default());
                 return Some(Update::Group(name.into()));
             }
             ParsedKey::Session(id, part) => return self.set_session(&id, &part, item),

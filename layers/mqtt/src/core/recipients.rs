@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_protocol::ids::Revision;
 
 use super::mirror::Mirror;
-use super::records::SessionId;
+use super::records::{GroupPosition, SessionId};
 use super::work::Work;
 
 /// A session that gets logged messages through some filter, by itself or as a member of a group.
@@ -14,8 +14,8 @@ use super::work::Work;
 pub(crate) struct Recipient {
     group: Option<Arc<str>>,
     pub(crate) session: SessionId,
-    /// The recipient needs the messages after this number and after this revision.
-    pub(crate) position: u64,
+    /// The recipient needs the messages after this position and after this revision.
+    pub(crate) position: GroupPosition,
     pub(crate) since: Revision,
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn next_recipient(
         return Some(Recipient {
             group: None,
             session: id.clone(),
-            position: session.position(),
+            position: GroupPosition::at(session.position()),
             since,
         });
     }

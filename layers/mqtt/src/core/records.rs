@@ -400,6 +400,29 @@ pub struct Lost {
     pub through: u64,
 }
 
+/// The numbers up to which a group's messages have been assigned.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupPosition {
+    pub main: u64,
+    /// The position for the topic `a` of the filter `a/#`, which only some members may be allowed to read. It stays behind
+    /// `main` while none of them has a free slot.
+    pub parent: u64,
+}
+
+impl GroupPosition {
+    pub(crate) fn at(number: u64) -> Self {
+        Self { main: number, parent: number }
+    }
+
+    pub(crate) fn of(self, is_parent: bool) -> u64 {
+        if is_parent { self.parent } else { self.main }
+    }
+
+    pub(crate) fn is_plausible(self) -> bool {
+        self.parent <= self.main && is_plausible(self.main)
+    }
+}
+
 /// Gives a logged message to one member of a shared subscription. The member deletes the assignment when its device
 /// has acknowledged the message. Until then, the router can replace it with an assignment to another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

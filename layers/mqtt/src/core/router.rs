@@ -112,7 +112,11 @@ impl Router {
         match update {
             Update::Session(id) => elected.agenda.schedule(id, due_at(mirror, id)),
             Update::Progress(id) => elected.sweeper.moved(&Keeper::Session(id.clone()), mirror),
-            Update::Group(name) => elected.sweeper.moved(&Keeper::Group(name.clone()), mirror),
+            Update::Group(name) => {
+                for is_parent in [false, true] {
+                    elected.sweeper.moved(&Keeper::Group { name: name.clone(), is_parent }, mirror);
+                }
+            }
             Update::Subscriptions(id) => elected.sweeper.resubscribed(id),
             Update::Unassigned(number, _) => elected.sweeper.unassigned(*number, mirror),
             Update::Unlogged(number) => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
+use super::topic;
 use super::work::{LOOKUP_NS, Work};
 
 /// The maximum number of sessions that are compared to choose a keeper.
@@ -17,7 +18,11 @@ const COMPARED_MAX: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Keeper {
     Session(SessionId),
-    Group(Arc<str>),
+    /// One of the two positions of a group.
+    Group {
+        name: Arc<str>,
+        is_parent: bool,
+    },
 }
 
 /// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is assigned, or
@@ -51,8 +56,9 @@ impl Sweeper {
         let Some(kept) = self.kept.get_mut(id) else { return };
         let position = match id {
             Keeper::Session(id) => mirror.session(id).map(MqttSession::position),
-            Keeper::Group(name) => {
-                mirror.groups.get(name).filter(|it| it.record.is_some()).map(|it| it.position)
+            Keeper::Group { name, is_parent } => {
+                let group = mirror.groups.get(name).filter(|it| it.record.is_some());
+                group.map(|it| it.position.of(*is_parent))
             }
         };
         let later = kept.split_off(&position.map_or(u64::MAX, |it| it + 1));
@@ -128,7 +134,8 @@ impl Sweeper {
         let behind =
             mirror.groups.getting(message, work).filter(|(position, _)| *position < number);
         if let Some((_, name)) = behind.take(COMPARED_MAX).min() {
-            self.keep(number, Keeper::Group(name.clone()));
+            let is_parent = topic::parent_of_group(name) == Some(&message.content.topic);
+            self.keep(number, Keeper::Group { name: name.clone(), is_parent });
             return None;
         }
         let matching = mirror.subscribers.matching(&message.content.topic, work);

@@ -74,6 +74,15 @@ pub fn shared_filter(filter: &str) -> Option<&str> {
     is_valid.then_some(inner)
 }
 
+/// Returns the topic `a` of the filter `a/#`. It is the only topic that a filter can match outside its literal prefix.
+pub(crate) fn parent(filter: &str) -> Option<&str> {
+    filter.strip_suffix("/#").filter(|it| !has_wildcard(it))
+}
+
+pub(crate) fn parent_of_group(name: &str) -> Option<&str> {
+    parent(shared_filter(name)?)
+}
+
 /// Returns whether devices are forbidden to publish to a topic, whatever their permissions. Clients trust `$SYS/` to
 /// come from the broker. The one exception is the topic on which a Mosquitto bridge announces its own state.
 #[must_use]

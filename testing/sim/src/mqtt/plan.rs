@@ -13,8 +13,11 @@ pub(super) const PREFIX: &str = "mqtt/";
 /// The prefix of the topics that every user may always read.
 pub(super) const PUBLIC: &str = "a/";
 
+/// The topic that `a/#` matches outside that prefix.
+pub(super) const PARENT: &str = "a";
+
 /// The topics of messages that are not retained.
-pub(super) const TOPICS: [&str; 3] = ["a/x", "a/y/z", "b/x"];
+pub(super) const TOPICS: [&str; 4] = [PARENT, "a/x", "a/y/z", "b/x"];
 
 /// The topics of retained messages. Each has a fixed QoS, because MQTT orders only messages with the same QoS.
 pub(super) const RETAINED: [(&str, QoS); 5] = [

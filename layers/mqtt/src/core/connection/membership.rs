@@ -8,7 +8,6 @@ use rmqtt_codec::types::{Publish, QoS};
 use super::delivery::{SendOutcome, may_read, packet_of};
 use super::link::Link;
 use super::window::{IN_FLIGHT_MAX, Source, Window};
-use crate::core::counts::Dropped;
 use crate::core::groups::SLOTS;
 use crate::core::records::AssignmentId;
 use crate::core::shared::Shared;
@@ -61,7 +60,9 @@ impl Membership {
         };
         let terms = subscriptions.shared_terms(&message, &assignment.group);
         let keys = topic::keys_of_group(mirror.prefix(), &assignment.group);
-        let Some(terms) = terms.filter(|_| link.is_allowed(|it| it.may_read(&keys))) else {
+        let is_allowed =
+            link.is_allowed(|it| it.may_read(&keys)) && may_read(&message, link, shared);
+        let Some(terms) = terms.filter(|_| is_allowed) else {
             link.wait(shared);
             return Err(SendOutcome::Blocked);
         };
@@ -70,10 +71,6 @@ impl Membership {
             return Err(SendOutcome::Blocked);
         }
         self.sent_through = id.number;
-        // The filter `a/#` also matches `a`, which no member may be allowed to read.
-        if !may_read(&message, link, shared) {
-            shared.counts.note_dropped(Dropped::NoMember, 1);
-        }
         let publish = packet_of((&message, None), terms, link, shared);
         if publish.as_ref().is_none_or(|it| it.qos == QoS::AtMostOnce) {
             self.finish(id);

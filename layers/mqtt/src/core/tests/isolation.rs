@@ -155,6 +155,29 @@ fn a_group_takes_neither_earlier_messages_nor_more_than_its_slots() {
 }
 
 #[test]
+fn a_long_backlog_of_the_parent_topic_waits_for_its_reader_and_stops_no_other_member() {
+    let mut rig = Rig::default();
+    run(&mut rig, "users narrow wide\nallow narrow \"a/\"\nallow wide a\nstart g1");
+    for name in ["narrow", "wide"] {
+        run(&mut rig, &format!("connect {name} g1 user={name} expiry=600"));
+        run(&mut rig, &format!("subscribe {name} \"$share/g/a/#\" qos=1"));
+    }
+    run(&mut rig, "drop wide");
+    for _ in 0..300 {
+        put_all(&mut rig, ["a".to_owned()].into_iter());
+    }
+    let output = run(&mut rig, "put \"mqtt/a/1\" passes\nwait 5000");
+    assert!(output.contains("narrow: PUBLISH a/1") && !output.contains("to nobody"), "{output}");
+    let backlog = |rig: &Rig| rig.gateways["g1"].broker.mirror().backlogs()["$share/g/a/#"].0;
+    assert_eq!(backlog(&rig), 300);
+    let output = run(&mut rig, "connect wide g1 user=wide expiry=600");
+    assert_eq!((output.matches("wide: PUBLISH a ").count(), backlog(&rig)), (SLOTS, 300 - SLOTS));
+    let output = run(&mut rig, "unsubscribe wide \"$share/g/a/#\"\nwait 5000\ndropped g1");
+    assert!(output.contains("no_member 300"), "{output}");
+    assert_eq!(backlog(&rig), 0);
+}
+
+#[test]
 fn a_backlog_is_spread_and_returned_messages_come_first() {
     let mut rig = Rig::default();
     run(&mut rig, "start g1");

@@ -5,7 +5,7 @@ use quorate_protocol::exact;
 use rmqtt_codec::v5::Packet;
 
 use crate::core::records::{
-    Assignment, Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
+    Assignment, GroupPosition, Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
 };
 
 pub(super) fn packet(packet: &Packet) -> String {
@@ -58,7 +58,12 @@ pub(super) fn change(change: &KeyChange) -> Option<String> {
         Some(ParsedKey::Group(name)) => (format!("group {name}"), None),
         Some(ParsedKey::Position(name)) => (
             format!("position {name}"),
-            bytes.and_then(exact::decode::<u64>).map(|it| format!(" {it}")),
+            bytes.and_then(exact::decode).map(|GroupPosition { main, parent }| {
+                match main == parent {
+                    true => format!(" {main}"),
+                    false => format!(" {main} parent={parent}"),
+                }
+            }),
         ),
         Some(ParsedKey::Router) => ("router".to_owned(), None),
         Some(ParsedKey::Logged(number)) => (format!("log {number}"), None),

@@ -8,7 +8,7 @@ use rmqtt_codec::types::QoS;
 
 use super::Verdict;
 use super::history::{History, name_of};
-use crate::mqtt::plan::GROUPS;
+use crate::mqtt::plan::{GROUPS, PARENT};
 
 pub(super) fn delivered(history: &mut History, group: usize, name: &str, qos: QoS) -> Verdict {
     let count = history.groups[group].received.entry(name.to_owned()).or_default();
@@ -36,6 +36,17 @@ pub(super) fn complete(history: &History) -> Result<usize, String> {
         for commit in history.commits.iter().filter(|it| it.revision > group.since) {
             if cut.contains(&commit.name)
                 || history.losses.gaps.iter().any(|it| it.contains(&commit.revision))
+            {
+                continue;
+            }
+            // A group drops these messages if at some point none of its members may read them.
+            let is_steady = |(device, joined): (&usize, &Revision)| {
+                let seen = &history.devices[*device];
+                seen.unable_to_read.is_none() && seen.user_changed.max(*joined) < commit.revision
+            };
+            if commit.topic == PARENT
+                && has_changed_users(history)
+                && !group.members.iter().any(is_steady)
             {
                 continue;
             }

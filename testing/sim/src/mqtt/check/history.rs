@@ -1,6 +1,6 @@
 //! The record of a run that the checkers work from.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_mqtt::core::message::Meta;
 use quorate_mqtt::core::records::{Online, ParsedKey, SessionPart};
@@ -89,7 +89,8 @@ pub(crate) struct Connection {
 /// The checkers' record of one group.
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) members: BTreeSet<usize>,
+    /// The members, each with the revision at which it joined.
+    pub(super) members: BTreeMap<usize, Revision>,
     /// The group has had a member since this revision.
     pub(super) since: Revision,
     /// The number of times that members have received each message.
@@ -102,10 +103,10 @@ impl Group {
             self.since = revision;
         }
         if is_member {
-            self.members.insert(device)
+            self.members.entry(device).or_insert(revision);
         } else {
-            self.members.remove(&device)
-        };
+            self.members.remove(&device);
+        }
     }
 }
 
