@@ -76,6 +76,8 @@ pub(super) struct Rounds {
     pub(super) unfinished_since: Option<Moment>,
     /// Members that were told to replace their state, and when.
     damaged: BTreeMap<NodeId, Moment>,
+    /// The refusal of the last decided round, if no majority agreed in it.
+    disagreement: Option<Refused>,
 }
 
 impl Rounds {
@@ -156,6 +158,7 @@ impl Rounds {
     pub(super) fn requeue(&mut self) {
         self.confirmed.clear();
         self.damaged.clear();
+        self.disagreement = None;
         self.unfinished_since = None;
         for round in std::mem::take(&mut self.running) {
             self.waiting.extend(round.waiting);
@@ -310,6 +313,12 @@ fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
 }
 
 impl Core {
+    /// Returns the refusal that reads get, if the members do not agree on the state.
+    #[must_use]
+    pub fn disagreement(&self) -> Option<&Refused> {
+        self.rounds.disagreement.as_ref()
+    }
+
     /// Tells the fair shares that the reads so far have ended.
     pub fn worked_until(&mut self, now: Moment) {
         self.shares.worked_until(now);
@@ -386,6 +395,7 @@ impl Core {
                     ) {
                         soundness = Err(damaged);
                     }
+                    rounds.disagreement = None;
                     rounds.confirmed.push_back((round.number, round.ours));
                     for (node, holds) in
                         round.answers.iter().filter(|(_, it)| it.differs(round.ours))
@@ -400,6 +410,7 @@ impl Core {
                 RoundVerdict::NoMajority => {
                     let refused = Refused::NoMajority { holders: round.holders(*me) };
                     round.refuse(&refused, step.effects);
+                    rounds.disagreement = Some(refused);
                 }
             }
             rounds.unfinished_since = None;

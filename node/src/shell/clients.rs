@@ -53,9 +53,18 @@ pub(super) trait Host {
     fn cannot_forward(&self) -> Option<String> {
         None
     }
+
+    /// Returns why a coordinator refuses all reads.
+    fn disagreement(&self) -> Option<String> {
+        None
+    }
 }
 
 impl Host for Driver {
+    fn disagreement(&self) -> Option<String> {
+        self.coordinator()?.disagreement().map(ToString::to_string)
+    }
+
     fn id(&self) -> Option<NodeId> {
         self.node().node()
     }
@@ -300,6 +309,7 @@ impl Clients {
             log_write_us: meter.recent_log_write_us(),
             member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),
+            disagreement: host.disagreement(),
         };
         status.findings = self.own.progress().findings(&self.cluster);
         status.findings.extend(findings::of(status, host.settings(), &facts));

@@ -28,6 +28,8 @@ pub(super) struct Facts {
     pub(super) member_times: Vec<(NodeId, Duration)>,
     /// The reason why an observer's calls do not reach the coordinator.
     pub(super) cannot_forward: Option<String>,
+    /// For the coordinator, the reason why it refuses all reads.
+    pub(super) disagreement: Option<String>,
 }
 
 pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec<Finding> {
@@ -38,8 +40,12 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
             shard.0
         ))
     });
+    let differing = facts
+        .disagreement
+        .as_ref()
+        .map(|why| kinds::STATES_DIFFER.found(format!("reads fail, because {why}")));
     let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
-    [suspended.or_else(|| standing(status, facts)), store(status)]
+    [suspended.or_else(|| standing(status, facts)), differing, store(status)]
         .into_iter()
         .chain(disk)
         .chain([slow_members(settings, facts)])
@@ -127,7 +133,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 12] = [
+        let table: [(Change, &str); 13] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));
@@ -141,6 +147,7 @@ mod tests {
             (|it, _| it.is_behind = true, "node_isolated"),
             (|_, facts| facts.cannot_forward = Some(String::new()), "observer_cannot_forward"),
             (|it, _| (it.shard, it.is_suspended) = (Some(ShardId(2)), true), "shard_suspended"),
+            (|_, facts| facts.disagreement = Some(String::new()), "states_differ"),
             (|it, _| it.live_bytes = 801, "store_filling"),
             (|it, _| it.live_bytes = 1_001, "store_full"),
             (|_, facts| facts.log_write_us = Some(1_000_000), "disk_slow"),
