@@ -12,6 +12,9 @@ use serde::de::DeserializeOwned;
 
 use crate::Store;
 
+/// The maximum number of a lease's keys whose permissions one command checks.
+const CHECKED_KEYS_MAX: usize = 1_000;
+
 /// An action that requires authorization.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
@@ -227,7 +230,7 @@ impl LimitedUser<'_> {
             Action::UseCursor(name) => self.cursor(name),
             Action::UseLease(lease) => self.lease(lease),
             Action::Command(Command::Grant { .. }) => self.writes_any(),
-            Action::Command(Command::Revoke { lease, .. }) => self.lease(*lease),
+            Action::Command(Command::Revoke { lease, .. }) => self.revokes(*lease),
             Action::Command(Command::Shard(command)) => self.shard(command),
             Action::Command(_) | Action::Administer => Err("do what only root may".into()),
         }
@@ -271,7 +274,7 @@ impl LimitedUser<'_> {
                 self.writes(&footprint.range)?;
             }
             if footprint.lease != LeaseId::NONE {
-                self.lease(footprint.lease)?;
+                self.attaches(footprint.lease)?;
             }
         }
         Ok(())
@@ -306,6 +309,34 @@ impl LimitedUser<'_> {
             return Err(Forbidden::ForeignCursor { name: name.to_string() });
         }
         Ok(())
+    }
+
+    /// A key of another user would keep the holder of a lease without an owner from revoking it.
+    fn attaches(&self, id: LeaseId) -> Result<(), Forbidden> {
+        self.lease(id)?;
+        let first = self
+            .store
+            .leases
+            .get(id)
+            .filter(|it| it.owner.is_none())
+            .and_then(|it| it.keys.first());
+        match first.is_none_or(|key| self.permissions.may_write(&Range::Key(key.clone()))) {
+            true => Ok(()),
+            false => Err(Forbidden::Other(format!("use lease {id} of another user"))),
+        }
+    }
+
+    /// Every user may renew a lease without an owner, but revoking it deletes its keys.
+    fn revokes(&self, id: LeaseId) -> Result<(), Forbidden> {
+        self.lease(id)?;
+        let Some(lease) = self.store.leases.get(id).filter(|it| it.owner.is_none()) else {
+            return Ok(());
+        };
+        let is_writable = |key: &Key| self.permissions.may_write(&Range::Key(key.clone()));
+        if lease.keys.len() <= CHECKED_KEYS_MAX && lease.keys.iter().all(is_writable) {
+            return Ok(());
+        }
+        Err(Forbidden::Other(format!("revoke lease {id}, which may have keys of other users")))
     }
 
     /// Checks that the user is allowed to use a lease. Only the lease's owner is checked. Its keys are not checked,
