@@ -87,22 +87,24 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         return Err(Failure::usage(own));
     }
     let client = target.connect(timeout).await?;
+    // A serial number does not tell its owner.
+    let condition = match (&args.of, args.certificate.as_ref().is_some_and(|it| it.exists())) {
+        (_, true) => String::new(),
+        (Some(user), _) => format!(", but only if it belongs to {user}"),
+        (None, _) => ", but only if this cluster's authority has issued it to a machine, an observer or root; \
+            for another user, pass the serial from the audit log with --of USER"
+            .to_owned(),
+    };
     match user.filter(|user| !user.is_root()) {
         Some(user) => {
             warn_if_unknown(&client, &user, timeout).await?;
-            if args.of.is_some() {
-                print_message(&format!(
-                    "note: Quorate cannot tell the owner from a serial number, so this has no effect \
-                     unless the certificate belongs to {user}"
-                ));
-            }
             change_access(&client, vec![AccessChange::Revoke { user, serial }], timeout, &Terminal)
                 .await?;
         }
         None => revoke_at_servers(&client, serial, timeout, &Terminal).await?,
     }
     print_message(&format!(
-        "certificate {serial} is revoked, including all renewals with this serial"
+        "certificate {serial} is revoked, including all renewals with this serial{condition}"
     ));
     Ok(Code::Done)
 }
@@ -131,12 +133,6 @@ fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure
                  its serial from the audit log. For one of this cluster's authority, pass its file"
             )));
         }
-        if args.of.is_none() {
-            print_message(
-                "note: assuming that this serial number belongs to a machine, an observer or root; if \
-                 it belongs to another user, run the command again with --of USER",
-            );
-        }
         return Ok((args.of.clone(), serial));
     }
     if !given.exists() {
@@ -147,13 +143,14 @@ fn to_revoke(args: &Revoke, tls: &Tls) -> Result<(Option<Name>, Serial), Failure
         )));
     }
     let file = if given.is_dir() { given.join(CERTIFICATE) } else { given };
-    if file.exists() && !tls.is_issuer_of(&file) {
+    let read = read_certificate(&file);
+    if file.exists() && (read.is_err() || !tls.is_issuer_of(&file)) {
         return Err(Failure::usage(format!(
-            "{} is not a certificate of this cluster's authority; to revoke one of a client authority, \
-             pass its serial from the audit log with --of USER, or use --all-of USER",
+            "{} is not a certificate of this cluster's authority, or lacks its intermediate certificates; to revoke \
+             one of a client authority, pass its serial from the audit log with --of USER, or use --all-of USER",
             file.display()
         )));
     }
-    let (owner, serial) = read_certificate(&file).map_err(Failure::usage)?;
+    let (owner, serial) = read.map_err(Failure::usage)?;
     Ok((owner.name().cloned(), serial))
 }

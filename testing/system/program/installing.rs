@@ -25,9 +25,11 @@ fn a_machine_uses_a_certificate_of_another_authority() {
     let mut fleet = Fleet::new(1);
     let script = "mkdir tls && cd tls && new='openssl req -x509 -newkey rsa:2048 -nodes -days 1' &&
         $new -subj /CN=other -keyout ../ca-key.pem -out ca.pem &&
-        $new -subj /CN=db -CA ca.pem -CAkey ../ca-key.pem -keyout key.pem -out cert.pem \
+        $new -subj /CN=middle -CA ca.pem -CAkey ../ca-key.pem -keyout ../middle.key -out ../middle.pem &&
+        mkdir ../leaked && cp ca.pem ../leaked && for dir in . ../leaked; do
+        $new -subj /CN=db -CA ../middle.pem -CAkey ../middle.key -keyout $dir/key.pem -out $dir/cert.pem \
             -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:machine.quorate.internal \
-            -addext extendedKeyUsage=serverAuth,clientAuth";
+            -addext extendedKeyUsage=serverAuth,clientAuth && cat ../middle.pem >>$dir/cert.pem; done";
     succeeds(Command::new("sh").args(["-c", script]).current_dir(fleet.dir()));
     // Imitate Kubernetes, which mounts a key as owned by root and readable by a group.
     let mode = if rustix::process::getuid().is_root() { 0o440 } else { 0o400 };
@@ -40,6 +42,10 @@ fn a_machine_uses_a_certificate_of_another_authority() {
     fleet.run_ok(&["write", "k", "v", "--tls", "tls"]);
     let by_serial = fleet.run(&["certs", "revoke", &"9a".repeat(16), "--tls", "tls"]);
     assert_eq!(by_serial.status.code(), Some(2), "it would have no effect");
+    let read = ["read", "k", "--tls", "leaked"];
+    fleet.run_ok(&read);
+    fleet.run_ok(&["certs", "revoke", "leaked", "--tls", "tls"]);
+    wait_until("it is refused", || stderr(&fleet.run(&read)).contains("revoked"));
 }
 
 #[test]

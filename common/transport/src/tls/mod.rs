@@ -173,14 +173,15 @@ impl Tls {
         }))
     }
 
-    /// Returns whether the certificate in a file names our authority as its issuer. Does not check the signature.
+    /// Returns whether a certificate of the chain in a file names our authority as its issuer. Checks no signature.
     #[must_use]
     pub fn is_issuer_of(&self, file: &Path) -> bool {
-        let Ok(first) = CertificateDer::from_pem_file(file) else { return false };
-        let Ok(certificate) = webpki::EndEntityCert::try_from(&first) else { return false };
-        let authority = self.current().authority.clone();
-        authority
-            .is_some_and(|it| it.roots.iter().any(|root| *root.subject == *certificate.issuer()))
+        let Some(authority) = self.current().authority.clone() else { return false };
+        let chain = CertificateDer::pem_file_iter(file).into_iter().flatten();
+        chain.map_while(Result::ok).any(|der| {
+            webpki::EndEntityCert::try_from(&der)
+                .is_ok_and(|it| authority.roots.iter().any(|root| *root.subject == *it.issuer()))
+        })
     }
 
     /// Creates a configuration without a certificate authority. `client` and `server` verify the peers themselves.
