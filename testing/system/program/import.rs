@@ -419,3 +419,17 @@ fn another_lease_with_the_same_id_is_replaced_only_if_no_other_key_needs_it() {
     assert_ends(&both.import(&["--overwrite"]), 0, &[]);
     assert!(both.new.ok("lease timetolive 7").contains("TTL(3600s)"));
 }
+
+#[test]
+fn a_lease_that_has_ended_since_the_rehearsal_ends_in_the_copy() {
+    let both = Move::start();
+    let lease = both.old.grant(600);
+    both.old.ok(&format!("put leader a --lease {lease}"));
+    both.old.ok(&format!("put follower b --lease {}", both.old.grant(600)));
+    result(&both.import(&["--json"]));
+    both.old.ok(&format!("put leader a --lease {}", both.old.grant(600)));
+    both.old.ok(&format!("lease revoke {lease}"));
+    result(&both.import(&["--json", "--overwrite"]));
+    assert_eq!(both.new.ok("get a z --sort-by CREATE"), "leader\na\nfollower\nb\n");
+    assert!(!both.new.ok("lease list").contains(&lease));
+}

@@ -1,7 +1,7 @@
 //! Copies leases, and keeps the copies alive until the transfer ends.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_admin::AdminError;
 use quorate_client::{Key, LeaseId};
 use tokio::time::{Instant, sleep};
 
-use super::plan::Summary;
+use super::plan::{Contents, Summary};
 use super::side::Side;
 
 /// The maximum number of concurrent calls.
@@ -34,6 +34,20 @@ pub(super) async fn read<'a>(
     Ok(found.into_iter().flatten().collect())
 }
 
+/// Revokes the leases of an earlier copy that the source no longer has. A client could otherwise renew one, and believe
+/// that it still has its keys. Returns whether this may have deleted keys.
+pub(super) async fn revoke_ended(
+    (target, contents): (Side<'_>, &Contents),
+    living: &Ttls,
+    prefix: &Key,
+) -> Result<bool, AdminError> {
+    let ended = contents.values().filter(|it| it.is_leased() && !living.contains_key(&it.lease));
+    let ended: BTreeSet<_> = ended.map(|it| it.lease).collect();
+    let calls = ended.iter().map(|lease| target.make_room(*lease, None, prefix));
+    stream::iter(calls).buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
+    Ok(!ended.is_empty())
+}
+
 /// The leases in the target, each with its TTL and the time of its next renewal.
 pub(super) struct Renewals<'a> {
     target: Side<'a>,
@@ -46,7 +60,7 @@ impl<'a> Renewals<'a> {
         ttls: &Ttls,
         prefix: &Key,
     ) -> Result<Self, AdminError> {
-        let checks = ttls.iter().map(|(lease, ttl)| target.make_room(*lease, *ttl, prefix));
+        let checks = ttls.iter().map(|(lease, ttl)| target.make_room(*lease, Some(*ttl), prefix));
         stream::iter(checks).buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
         let mut leases: Vec<_> = ttls.iter().map(|(id, ttl)| (*id, *ttl, Instant::now())).collect();
         // The shortest leases come last, so that they do not expire while the others are granted.

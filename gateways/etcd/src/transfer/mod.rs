@@ -214,7 +214,11 @@ impl Transfer<'_> {
     }
 
     async fn copy(&self, source: &Snapshot) -> Result<Report, AdminError> {
-        let (target, _) = self.summarize(self.target).await?;
+        let (mut target, _) = self.summarize(self.target).await?;
+        let surplus = target.keys().filter(|key| !source.contents.contains_key(*key)).count();
+        if leases::revoke_ended((self.target, &target), &source.ttls, &self.prefix).await? {
+            (target, _) = self.summarize(self.target).await?;
+        }
         let plan = Plan::new(&source.contents, &target);
         let delete = |key: &Key| {
             Ok(Request::RequestDeleteRange(pb::DeleteRangeRequest {
@@ -252,7 +256,7 @@ impl Transfer<'_> {
         Ok(Report {
             keys: result.len(),
             written: plan.writes(),
-            deleted: plan.surplus.len(),
+            deleted: surplus,
             refused: source.refused.len(),
             leases: source.ttls.len(),
             shortest_ttl_s: source.ttls.values().min().map(Duration::as_secs),

@@ -99,24 +99,32 @@ impl Side<'_> {
             .map(|it| Duration::from_millis(it.ttl.0)))
     }
 
-    /// Revokes the target's lease with this id, unless it can be renewed for the same TTL.
+    /// Revokes the target's lease with this id, unless it can be renewed for the same TTL. Without a TTL, the source has no
+    /// such lease, and it stays only if it has keys outside the prefix.
     pub(super) async fn make_room(
         self,
         lease: LeaseId,
-        ttl: Duration,
+        ttl: Option<Duration>,
         prefix: &Key,
     ) -> Result<(), AdminError> {
-        let is_in_the_way = || {
-            AdminError::refused(format!(
+        let keep = || {
+            if ttl.is_none() {
+                return Ok(());
+            }
+            Err(AdminError::refused(format!(
                 "{self} has another lease with the id {:x}, which may have keys outside the prefix",
                 lease.0
             ))
-            .hint("wait until it has expired, or let the source's client take a new lease")
+            .hint("wait until it has expired, or let the source's client take a new lease"))
         };
         match self {
             Self::Etcd(etcd) => {
                 let id = lease_number(lease);
-                if etcd.lease_ttl(lease).await?.is_none_or(|it| it.as_secs() == seconds(ttl)) {
+                if etcd
+                    .lease_ttl(lease)
+                    .await?
+                    .is_none_or(|it| Some(it.as_secs()) == ttl.map(seconds))
+                {
                     return Ok(());
                 }
                 let found: pb::LeaseTimeToLiveResponse = etcd
@@ -126,7 +134,7 @@ impl Side<'_> {
                     )
                     .await?;
                 if !found.keys.iter().all(|key| key.starts_with(prefix.as_bytes())) {
-                    return Err(is_in_the_way());
+                    return keep();
                 }
                 etcd.revoke(lease).await
             }
@@ -136,7 +144,7 @@ impl Side<'_> {
                     return Ok(());
                 };
                 match leases.keep_alive(lease, timeout).await {
-                    Ok(Some(_)) if found.ttl == ttl.into() => return Ok(()),
+                    Ok(Some(_)) if Some(found.ttl) == ttl.map(Into::into) => return Ok(()),
                     Ok(_) | Err(Error::Failed(CommandError::LeaseIsTtl { .. })) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -144,7 +152,7 @@ impl Side<'_> {
                 if may_have_more
                     || !found.keys.iter().all(|key| key.as_bytes().starts_with(prefix.as_bytes()))
                 {
-                    return Err(is_in_the_way());
+                    return keep();
                 }
                 Ok(leases.revoke(lease, ChangeOptions::default().timeout(timeout)).await?)
             }
