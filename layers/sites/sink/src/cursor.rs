@@ -114,7 +114,7 @@ impl Cursor {
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
                     "{error}; a sink holds its cursor with a lease, so its user needs permission \
-                     to write its receipts, under `receipts/`"
+                     to write its receipts, under `receipts/`. With --no-receipts, any other prefix will do"
                 ))));
             }
             // A sink that was killed holds the cursor until its lease expires.

@@ -50,6 +50,8 @@ pub struct Config {
     pub siblings: Vec<DatabaseTarget>,
     /// The field of a JSON object that has the device's time.
     pub time_field: Option<String>,
+    /// Whether spools may delete the lines that this database has.
+    pub writes_receipts: bool,
     /// The retention period. Older changes are deleted.
     pub keep: Option<Duration>,
     /// Whether to stop once the database has caught up.
@@ -396,7 +398,9 @@ impl Sink {
                     timeout.wait(Advance::begin(&mut connection.client, position, to)).await?;
                 timeout.wait(advance.add_changes(rows)).await?;
                 timeout.wait(advance.commit()).await?;
-                self.receipts.write(&self.cluster, &changes).await;
+                if self.config.writes_receipts {
+                    self.receipts.write(&self.cluster, &changes).await;
+                }
                 position = to;
                 self.pause = PAUSE_MIN;
                 self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);

@@ -177,3 +177,14 @@ fn a_sink_stops_quickly_during_an_outage() {
     assert_eq!(sink.terminate(), 0);
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
+
+#[test]
+fn a_trial_sink_confirms_nothing() {
+    let site = Site::start();
+    site.apply([put("a.spool", "aL1C00000000E0")]);
+    let has_receipt = || site.fleet.run(&["read", "receipts/sensors/a.spool"]).status.success();
+    site.catch_up(&site.schema("trial"), &["--no-receipts"]);
+    assert!(!has_receipt());
+    site.catch_up(&site.postgres.url(), &[]);
+    assert!(has_receipt());
+}

@@ -78,6 +78,7 @@ fn config(args: &PostgresSink) -> Result<Config, Failure> {
         prefix: args.prefix.as_str().into(),
         siblings: siblings.map_err(|why| Failure::usage(format!("--fill-from: {why}")))?,
         time_field: args.time_field.clone(),
+        writes_receipts: !args.no_receipts,
         keep: args.keep,
         once: args.once,
         adopt: args.adopt_cluster,
