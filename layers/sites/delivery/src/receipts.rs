@@ -17,8 +17,9 @@ pub const RECEIPTS_PREFIX: &str = "receipts/";
 /// time is long, because a spool that runs rarely and briefly may find each receipt only in its next run.
 const RECEIPT_TTL: Millis = Millis(90 * 24 * 3_600_000);
 
-/// The maximum number of receipts that one transaction deletes.
+/// The maximum number of receipts that one transaction deletes, and the maximum size of their keys.
 const DELETES_MAX: usize = 500;
+const DELETED_BYTES_MAX: usize = 128 << 10;
 
 #[must_use]
 pub fn receipt_key(position_key: &Key) -> Key {
@@ -36,7 +37,7 @@ pub fn is_receipt(key: &Key) -> bool {
 /// and a database has committed them. The transactions may be applied in any order, late, or never.
 ///
 /// A receipt is deleted together with its position key. One transaction of a device causes at most one of the sink's,
-/// unless it deletes hundreds of keys.
+/// unless it deletes many keys.
 #[must_use]
 pub fn receipts_for(committed: &[KeyChange]) -> Vec<Txn> {
     let mut newest = BTreeMap::<&Key, Option<Position>>::new();
@@ -62,9 +63,16 @@ pub fn receipts_for(committed: &[KeyChange]) -> Vec<Txn> {
     }
     let deleted: Vec<_> =
         newest.iter().filter(|(_, it)| it.is_none()).map(|(key, _)| key).collect();
-    let delete = |key: &&&Key| Operation::Delete(Delete::of(Range::Key(receipt_key(key))));
+    // A span, because a single key that exceeds `key_bytes_max` would fail the other deletes of its transaction.
+    let delete = |key: &&&Key| {
+        let first = receipt_key(key);
+        let end = [first.as_bytes(), b"\0"].concat().into();
+        Operation::Delete(Delete::of(Range::Span(first, Some(end))))
+    };
+    let longest = deleted.iter().map(|key| key.len()).max().unwrap_or(1);
+    let count = (DELETED_BYTES_MAX / longest).clamp(1, DELETES_MAX);
     let deletes =
-        deleted.chunks(DELETES_MAX).map(|keys| Txn::of(Vec::from_iter(keys.iter().map(delete))));
+        deleted.chunks(count).map(|keys| Txn::of(Vec::from_iter(keys.iter().map(delete))));
     let raises = newest.iter().filter_map(|(key, it)| Some(raise(receipt_key(key), it.as_ref()?)));
     raises.chain(deletes).collect()
 }

@@ -188,3 +188,17 @@ fn a_trial_sink_confirms_nothing() {
     site.catch_up(&site.postgres.url(), &[]);
     assert!(has_receipt());
 }
+
+#[test]
+fn a_position_key_that_is_too_long_for_a_receipt_keeps_no_other_receipt() {
+    let site = Site::start();
+    site.apply([put("a.spool", "aL1C00000000E0")]);
+    site.apply([put(format!("{}.spool", "x".repeat(8_178)), "1")]);
+    let has_receipt = || {
+        site.catch_up(&site.postgres.url(), &[]);
+        site.fleet.run(&["read", "receipts/sensors/a.spool"]).status.success()
+    };
+    assert!(has_receipt());
+    site.fleet.run_ok(&["delete", "--prefix", "sensors/", "--yes"]);
+    assert!(!has_receipt());
+}
