@@ -66,7 +66,7 @@ pub enum Error {
     /// The change may or may not have been applied, and the cluster no longer remembers the outcome.
     #[error(
         "outcome unknown: the cluster no longer remembers whether the request was applied, \
-         because too many changes were made since it was first sent"
+         because of a recovery, or of too many changes since it was first sent"
     )]
     Expired {
         /// Identifies the request.
