@@ -178,6 +178,9 @@ impl Core {
             Event::Change { call, author, change, deadline } => {
                 if matches!(self.phase, Phase::Idle) {
                     step.effects.push(order::refuse(call, Refused::NotCoordinator { hint: None }));
+                } else if let Some(refused) = self.disagreement() {
+                    // The result would come from a state that may be the corrupt one.
+                    step.effects.push(order::refuse(call, refused.clone()));
                 } else {
                     self.orderer.enqueue(call, (author, change), deadline, step.effects);
                 }

@@ -76,7 +76,7 @@ pub(super) struct Rounds {
     pub(super) unfinished_since: Option<Moment>,
     /// Members that were told to replace their state, and when.
     damaged: BTreeMap<NodeId, Moment>,
-    /// The refusal of the last decided round, if no majority agreed in it.
+    /// The refusal of the last decided round, if states differed in it and none had a majority.
     disagreement: Option<Refused>,
 }
 
@@ -313,7 +313,7 @@ fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
 }
 
 impl Core {
-    /// Returns the refusal that reads get, if the members do not agree on the state.
+    /// Returns the refusal that reads and writes get, if the members do not agree on the state.
     #[must_use]
     pub fn disagreement(&self) -> Option<&Refused> {
         self.rounds.disagreement.as_ref()
@@ -410,7 +410,9 @@ impl Core {
                 RoundVerdict::NoMajority => {
                     let refused = Refused::NoMajority { holders: round.holders(*me) };
                     round.refuse(&refused, step.effects);
-                    rounds.disagreement = Some(refused);
+                    // A member without a state gets a copy, which ends the failures.
+                    rounds.disagreement =
+                        round.answers.values().any(|it| it.differs(round.ours)).then_some(refused);
                 }
             }
             rounds.unfinished_since = None;

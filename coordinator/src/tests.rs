@@ -56,7 +56,6 @@
 //! full, room                      sets whether our own log has space for another batch
 //! state-full, state-room [BYTES]  sets whether our own state has free capacity
 //! state                           prints the coordinator's role, view and last committed entry
-//! disagrees                       prints whether the last round had no majority
 //! expiry [LEASE]                  prints when this lease expires, or else the next one
 //! needs-reply VERSION             prints whether the coordinator wants the result of this entry
 //! ```
@@ -517,7 +516,6 @@ impl Runner {
             "own-log-dropped" => self.world.drop_through(args.take()?),
             "full" | "room" => self.world.room = name == "room",
             "state" => output = print::core(&self.core),
-            "disagrees" => output = format!("{}\n", self.core.disagreement().is_some()),
             "expiry" => output = self.expiry(args)?,
             "needs-reply" => output = format!("{}\n", self.core.needs_reply(args.take()?)),
             other => output = self.node_answers(other, args)?,

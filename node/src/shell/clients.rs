@@ -54,7 +54,7 @@ pub(super) trait Host {
         None
     }
 
-    /// Returns why a coordinator refuses all reads.
+    /// Returns why a coordinator refuses reads and writes.
     fn disagreement(&self) -> Option<String> {
         None
     }

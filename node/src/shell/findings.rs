@@ -28,7 +28,7 @@ pub(super) struct Facts {
     pub(super) member_times: Vec<(NodeId, Duration)>,
     /// The reason why an observer's calls do not reach the coordinator.
     pub(super) cannot_forward: Option<String>,
-    /// For the coordinator, the reason why it refuses all reads.
+    /// For the coordinator, the reason why it refuses reads and writes.
     pub(super) disagreement: Option<String>,
 }
 
@@ -43,7 +43,7 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
     let differing = facts
         .disagreement
         .as_ref()
-        .map(|why| kinds::STATES_DIFFER.found(format!("reads fail, because {why}")));
+        .map(|why| kinds::STATES_DIFFER.found(format!("reads and writes fail, because {why}")));
     let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
     [suspended.or_else(|| standing(status, facts)), differing, store(status)]
         .into_iter()

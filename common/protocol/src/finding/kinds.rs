@@ -52,9 +52,9 @@ crate::kinds! {
         "The shard has lost data, and serves no keys until an operator resumes it.",
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
     STATES_DIFFER = "states_differ", Unready, Cluster,
-        "No majority of the nodes has the same data, so reads fail.",
-        "start the machines that are down, and wait until they have caught up; if all are up and this persists, see \
-         docs/runbooks/recover.md";
+        "No majority of the nodes has the same data, so reads and writes fail.",
+        "start the machines that are down, but do not wipe, replace or stop any; if this persists, see \
+         \"States differ\" in docs/runbooks/recover.md";
     // Availability.
     CLUSTER_UNAVAILABLE = "cluster_unavailable", Unavailable, Cluster,
         "The cluster has no coordinator with a majority. No data is lost if the disks are intact.",
