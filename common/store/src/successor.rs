@@ -43,6 +43,7 @@ impl Store {
             end: SavedPosition { cluster, revision: self.revision, entry: self.applied },
             committed: self.revision,
             keys: self.keys() as u64,
+            fingerprint: self.fingerprint(),
             has_writes,
             last_write: Some(self.changes.newest_time()).filter(|time| has_writes && time.0 > 0),
             is_intact: true,

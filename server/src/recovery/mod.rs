@@ -93,11 +93,13 @@ impl Source {
         }
     }
 
-    /// Returns whether a rollback of disks may have given the same revisions to different writes. Nothing then says where the
-    /// two histories have parted.
+    /// Returns whether corruption or a rollback of disks may have given the same revisions to different data. Nothing then says
+    /// where the two histories have parted.
     fn has_parted_from(&self, other: &Self) -> bool {
         let (own, theirs) = (self.state, other.state);
+        let is_same_entry = own.end.entry == theirs.end.entry && own.end.entry != EntryId::ZERO;
         match self.classify(other) {
+            Kinship::Same if is_same_entry && own.fingerprint != theirs.fingerprint => true,
             Kinship::Same if own.is_rolled_back != theirs.is_rolled_back => true,
             Kinship::Same => theirs.end.revision <= own.end.revision && self.is_older_than(other),
             Kinship::Contained => theirs.is_rolled_back || self.is_older_than(other),

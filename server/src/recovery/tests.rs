@@ -34,7 +34,10 @@ fn a_source_is_proposed_only_if_it_has_the_writes_of_all_others() {
     let mut rolled_back = source(1, 60, (2, 62), 60);
     rolled_back.state.is_rolled_back = true;
     assert_eq!(stale.lacks(&successor_of(&intact, 2)), Some(Revision(10)));
+    let mut corrupt = intact.clone();
+    corrupt.state.fingerprint.0 = 1;
     let table = [
+        (vec![intact.clone(), corrupt], Choice::Ambiguous, "the states differ"),
         (vec![intact.clone(), rolled_back], Choice::Ambiguous, "rolled back disks have overtaken"),
         (vec![stale.clone(), intact.clone()], Choice::Best(1), "the highest revision"),
         (vec![source(7, 1, (1, 1), 0), stale.clone()], Choice::Best(1), "an empty cluster"),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::EntryId;
-use crate::ids::{ClusterId, DiskId, Epoch, NodeId, Revision};
+use crate::ids::{ClusterId, DiskId, Epoch, Fingerprint, NodeId, Revision};
 use crate::lineage::{Lineage, SavedPosition};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
@@ -146,6 +146,7 @@ pub struct StateSummary {
     /// The last revision that is known to be committed.
     pub committed: Revision,
     pub keys: u64,
+    pub fingerprint: Fingerprint,
     /// Whether a client has ever changed anything.
     pub has_writes: bool,
     pub last_write: Option<Timestamp>,
