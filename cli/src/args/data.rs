@@ -71,7 +71,7 @@ pub(crate) enum Data {
     Register(Register),
     /// Write a consistent snapshot of all keys, users and settings to a file
     ///
-    /// If the cluster has lost its quorum, add `--level stale` to back up the data of one node.
+    /// If the cluster has lost its quorum, add `--from ADDRESS` to back up the files of one machine.
     #[command(
         after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
         from an observer\n  quorate backup all.jsonl --from /var/lib/quorate                \

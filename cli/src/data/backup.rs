@@ -163,7 +163,7 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
         Level::Stale => Failure::from(error),
         _ => Failure::from(error).hint_if(
             Code::Unavailable,
-            "if the cluster has lost its quorum, add --level stale to back up the data of one node",
+            "if the cluster has lost its quorum, add --from ADDRESS to back up one machine's files",
         ),
     };
     while let Some(lines) = backup.next().await.map_err(unread)? {

@@ -303,7 +303,7 @@ fn an_upgrade_is_finished_with_all_machines_and_a_stale_backup_needs_only_one() 
     fleet.kill((last + 2) % 3);
     wait_until("there is no majority", || {
         let failed = fleet.run(&["backup", "all", "--timeout", "500ms"]);
-        failed.status.code() == Some(5) && stderr(&failed).contains("--level stale")
+        failed.status.code() == Some(5) && stderr(&failed).contains("--from ADDRESS")
     });
     let saved = fleet.run(&["backup", "stale", "--level", "stale"]);
     assert!(saved.status.success(), "{}", stderr(&saved));
