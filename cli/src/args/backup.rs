@@ -80,7 +80,7 @@ pub(crate) struct Import {
     #[arg(long)]
     pub(crate) merge: bool,
     /// Make the keys with --prefix equal to the source, and delete those that it lacks. Shows the
-    /// differences and asks first. Keys with a TTL or a lease are left as they are
+    /// differences and asks first. Existing keys with a TTL or a lease are left as they are
     #[arg(long, requires = "prefix", conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) prune: bool,
     /// With a directory or --prune, do not ask for confirmation

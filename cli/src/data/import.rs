@@ -9,7 +9,7 @@ use quorate_admin::import::{
 use quorate_cli_common::data::backup_file::open;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, print_message, progress, progress_bar};
-use quorate_client::router::command::{Compare, Get, Item, Lifetime, Put, Range, Target, Txn};
+use quorate_client::router::command::{Compare, Get, Item, Put, Range, Target, Txn};
 use quorate_client::router::{Listing, ReadOptions, Router};
 use quorate_client::{Key, LeaseId, Value};
 use quorate_protocol::units::counted;
@@ -102,7 +102,7 @@ async fn check_limits(client: &Router, wanted: &BTreeMap<Key, Put>) -> Result<()
     })
 }
 
-/// Returns the permanent keys of the source that are in the range.
+/// Returns the keys of the source that are in the range.
 fn read_source(
     args: &args::Import,
     prefix: &str,
@@ -137,9 +137,16 @@ fn read_file(path: &Path, range: &Range) -> Result<Vec<Put>, Failure> {
     let mut source = ImportSource::new(&opened, name)?;
     let mut puts = Vec::new();
     while let Some(put) = source.next_key(name)? {
-        if range.contains(&put.key) && put.lifetime == Lifetime::PERMANENT {
+        if range.contains(&put.key) {
             puts.push(put);
         }
+    }
+    if let ImportSource::Backup(_, skipped @ 1..) | ImportSource::Plain(_, skipped @ 1..) = source {
+        print_message(&format!(
+            "warning: treating {} of the file as absent; a key with a lease is never imported, and one with a \
+             TTL only from a backup",
+            counted(skipped, "key")
+        ));
     }
     if let ImportSource::Backup(reader, _) = source
         && reader.missing().iter().any(|it| it.overlaps(range))

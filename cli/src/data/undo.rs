@@ -102,7 +102,7 @@ pub(super) async fn undo(
         return Err(Failure::refused(format!(
             "the changes to {keys} are too large for one transaction. Undo one longer prefix at a time, or \
              save the old keys with `export FILE --prefix PREFIX --at {to}` and load them with `import \
-             FILE --prefix PREFIX --prune`"
+             FILE --prefix PREFIX --prune`. For keys with a TTL, save them with `backup FILE --at {to}`"
         )));
     }
     diff.print(request.format())?;

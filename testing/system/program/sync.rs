@@ -89,3 +89,19 @@ fn a_source_or_a_key_that_would_do_damage_is_refused() {
     refuses(&fleet, "import config --prefix app/ --yes", "symbolic link");
     assert_eq!(fleet.run_ok(&["read", "app/k"]), "v\n");
 }
+
+#[test]
+fn a_backup_brings_back_keys_with_a_ttl_and_an_export_says_that_it_cannot() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "app/plain", "v"]);
+    for key in ["app/deleted", "app/overwritten"] {
+        fleet.run_ok(&["write", key, "v", "--ttl", "1h"]);
+    }
+    fleet.run_ok(&["backup", "all"]);
+    fleet.run_ok(&["export", "keys"]);
+    let before = fleet.run_ok(&["list"]);
+    fleet.run_ok(&["txn", "delete app/deleted", "write app/overwritten wrong"]);
+    refuses(&fleet, "import keys --prefix app/ --prune", "treating 2 keys of the file as absent");
+    fleet.run_ok(&["import", "all", "--prefix", "app/", "--prune", "--yes"]);
+    assert_eq!(fleet.run_ok(&["list"]), before);
+}
