@@ -208,8 +208,8 @@ impl Reader {
             (0, 0) => Ok(Code::Done),
             (_, 0) => Err(Failure::new(Code::Degraded, format!("the archive has {}", counted(gaps, "gap")))),
             _ => Err(Failure::refused(format!("the archive has {}", counted(damaged, "damaged object"))).hint(
-                "if no range reaches the present, move the damaged objects out of the archive; the coordinator then \
-                 continues with a new snapshot",
+                "if no range reaches the present, move the damaged objects out of the archive, and write any key; the \
+                 coordinator then continues with a new snapshot within five minutes",
             )),
         }
     }

@@ -41,6 +41,9 @@ const RETRY_MAX: Millis = Millis(16_000);
 /// The node keeps its log for the archive only if it is asked this often.
 const REMINDER_INTERVAL: Millis = Millis(10_000);
 
+/// Even an idle cluster looks at its archive this often, because objects can disappear without any write.
+const IDLE_CHECK_INTERVAL: Millis = Millis(3_600_000);
+
 /// The timing of an uploader.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
@@ -79,7 +82,7 @@ struct Tail {
     settings_version: u64,
     /// When the uploader last looked at the archive. This is the wall clock, which jumps if a virtual machine is resumed.
     checked_at: Timestamp,
-    /// Whether that look found no problem, and nothing was uploaded since. The next look then waits for a write.
+    /// Whether that look found no problem, and nothing was uploaded since. The next look then waits for a write, or an hour.
     is_settled: bool,
     /// The time and the length of the last snapshot.
     snapshot: (Timestamp, u64),
@@ -179,9 +182,11 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             Some(tail) => tail,
             None => self.resume(None).await?,
         };
-        let is_check_due =
-            self.host.clock().0.abs_diff(tail.checked_at.0) >= self.schedule.check_interval.0;
-        if is_check_due && (!tail.is_settled || self.is_behind(&tail, self.position().await?)) {
+        let unchecked = Millis(self.host.clock().0.abs_diff(tail.checked_at.0));
+        let may_rest = tail.is_settled && unchecked < IDLE_CHECK_INTERVAL;
+        if unchecked >= self.schedule.check_interval
+            && (!may_rest || self.is_behind(&tail, self.position().await?))
+        {
             tail = self.resume(Some(tail.end)).await?;
         }
         let mut asked_at = self.host.now();

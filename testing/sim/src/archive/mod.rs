@@ -203,9 +203,14 @@ impl Run {
             return check::protected(&world, protected).await;
         }
         check::current(&world).await?;
-        match self.is_harmed {
-            true => Ok(()),
-            false => check::retention(&world, self.schedule.keep).await,
+        if self.is_harmed {
+            return Ok(());
         }
+        check::retention(&world, self.schedule.keep).await?;
+        world.log(|| "the bucket is emptied, and an hour passes without a write".to_owned());
+        world.objects.borrow_mut().stored.clear();
+        world.clock_ahead.update(|ms| ms + 3_600_000);
+        world.executor.sleep(SETTLE).await;
+        check::current(&world).await
     }
 }
