@@ -11,6 +11,9 @@ quorate_protocol::kinds! {
     MQTT_ROUTER_LAGGING = "mqtt_router_lagging", Warning, Machine,
         "Messages wait for the MQTT router for over 3 seconds. Persistent sessions and shared subscriptions get them late.",
         "check the machine's load, and slow down the programs that write under mqtt_prefix through other ports";
+    MQTT_PREFIX_MOVED = "mqtt_prefix_moved", Warning, Cluster,
+        "The broker refuses all devices, because the first shard does not own all keys under `mqtt_prefix`.",
+        "run `quorate shard move 1 --prefix PREFIX` with the value of mqtt_prefix, or start the machines without --mqtt";
     MQTT_LOG_FILLING = "mqtt_log_filling", Warning, Cluster,
         "The messages queued for devices use more than 80 % of `mqtt_log_bytes`.",
         "run `quorate device list` to see which devices have queued messages; reconnect them, or raise \

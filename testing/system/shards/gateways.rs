@@ -92,6 +92,8 @@ fn etcd_serves_its_own_shard_and_mqtt_only_the_first() {
         cluster.fleet(1).log(0).contains("shard move 1 --prefix mqtt/")
             && cluster.fleet(2).log(0).contains("connect them to the machines of shard 1")
     });
+    let status = quorate_harness::stdout(&cluster.fleet(1).run(&["status"]));
+    assert!(status.contains("[mqtt_prefix_moved]"), "{status}");
     cluster.move_prefix("mqtt/", 1);
     let mut answers = [0; 8];
     // The gateway polls for its prefix, and refuses devices until it has seen the move.

@@ -13,7 +13,8 @@ use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_transport::sync::Mutex;
 
 use crate::findings::{
-    MQTT_BROKER_STOPPED, MQTT_LOG_FILLING, MQTT_ROUTER_LAGGING, MQTT_ROUTER_STALLED,
+    MQTT_BROKER_STOPPED, MQTT_LOG_FILLING, MQTT_PREFIX_MOVED, MQTT_ROUTER_LAGGING,
+    MQTT_ROUTER_STALLED,
 };
 
 /// A router is stalled if the same message has been the next to route for this long.
@@ -39,6 +40,7 @@ enum BrokerState {
     /// No broker has run yet, or this shard cannot run one. The machine is ready without a broker.
     #[default]
     Unused,
+    PrefixMoved,
     Running {
         /// The last time at which the broker's thread was known to make progress.
         heartbeat: Instant,
@@ -65,6 +67,10 @@ impl Readiness {
 
     pub(super) fn set_stopped(&self, why: &str) {
         *self.0.lock() = BrokerState::Stopped { why: why.to_owned() };
+    }
+
+    pub(super) fn set_prefix_moved(&self) {
+        *self.0.lock() = BrokerState::PrefixMoved;
     }
 
     pub(super) fn set_unused(&self) {
@@ -121,6 +127,10 @@ impl Readiness {
                 )
             }
             BrokerState::Unused => None,
+            BrokerState::PrefixMoved => Some(
+                MQTT_PREFIX_MOVED
+                    .found("MQTT clients are refused, because another shard owns topics"),
+            ),
             BrokerState::Stopped { why } => {
                 Some(MQTT_BROKER_STOPPED.found(format!("the MQTT broker has stopped: {why}")))
             }

@@ -178,13 +178,14 @@ async fn wait_for_prefix(gateway: &Gateway) {
             let options = ReadOptions::default().level(Level::Stale).timeout(LOOK_INTERVAL);
             let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
             let Err(Error::Failed(why)) = found else { return };
+            gateway.readiness().set_prefix_moved();
             format!(
                 "{why}. The first shard needs all keys under {prefix}: run `quorate shard move 1 --prefix {prefix}`"
             )
         } else {
+            gateway.readiness().set_unused();
             format!("this is {shard}; connect them to the machines of shard 1")
         };
-        gateway.readiness().set_unused();
         if Instant::now() >= log_at {
             log_at = Instant::now() + ELSEWHERE_LOG_INTERVAL;
             tracing::error!("refusing MQTT clients: {why}");
