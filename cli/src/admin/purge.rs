@@ -48,7 +48,8 @@ pub(crate) async fn purge(args: &args::Purge) -> Result<Code, Failure> {
         Code::Degraded,
         format!(
             "the history was dropped, but old values may remain on {}; each node rewrites its files \
-             when it has caught up, and another `quorate purge` then succeeds",
+             when it has caught up, and another `quorate purge` then succeeds. With an archive, its \
+             --wait must exceed the machines' --archive-interval",
             unfinished.join(", ")
         ),
     ))
