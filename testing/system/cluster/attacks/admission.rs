@@ -144,6 +144,38 @@ fn a_body_that_trickles_in_during_a_login_or_after_a_refusal_does_not_close_its_
 }
 
 #[test]
+fn cancelled_requests_do_not_close_their_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GO_AWAY: u8 = 7;
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    };
+    let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x01\x09localhost\x04\x07/readyz");
+    block_on(async {
+        let machine = Machine::plain().await;
+        for api in APIS {
+            let mut proxy = connect(address(&machine, api), FRIEND).await.unwrap();
+            let mut input =
+                [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+            for stream in (1..101).step_by(2) {
+                input.extend([get(stream), frame(RESET, 0, stream, &[0, 0, 0, 8])].concat());
+            }
+            proxy.write_all(&[input, get(101)].concat()).await.unwrap();
+            let mut head = [0; 9];
+            while head[5..] != [0, 0, 0, 101] {
+                proxy.read_exact(&mut head).await.unwrap();
+                assert_ne!(head[3], GO_AWAY, "{api:?}");
+                let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+                proxy.read_exact(&mut payload).await.unwrap();
+            }
+            assert_eq!(head[3], HEADERS, "{api:?}");
+        }
+    });
+}
+
+#[test]
 fn a_byte_after_a_large_message_does_not_keep_that_message_in_memory() {
     block_on(async {
         let machine = Machine::with_passwords().await;
