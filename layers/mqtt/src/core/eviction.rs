@@ -191,12 +191,8 @@ impl Eviction {
             self.unranked.push((age, number));
             return Stage::Rank;
         }
-        let groups = &shared.mirror.groups;
-        for assignment in groups.of_messages(number..=number) {
-            shared.work.spend(3 * LOOKUP_NS);
-            owners.extend(groups.answering_for(assignment).map(|it| self.index_of(it)));
-        }
-        let bytes = message.content.bytes() + groups.bytes_for(number);
+        owners.extend(holders(number, &message, shared).iter().map(|it| self.index_of(it)));
+        let bytes = message.content.bytes() + shared.mirror.groups.bytes_for(number);
         let mut depth = UNPROTECTED;
         for owner in owners {
             let total = &mut self.totals[owner];
@@ -251,12 +247,9 @@ impl Eviction {
         let groups = &shared.mirror.groups;
         // A group also keeps its messages for members that have not joined yet, or that may not read them now.
         is_lost = is_lost
+            || groups.is_assigned(number)
             || groups.getting(&message, &shared.work).any(|(position, _)| position < number);
-        for assignment in groups.of_messages(number..=number) {
-            shared.work.spend(LOOKUP_NS);
-            self.outcome.losers.extend(groups.answering_for(assignment).cloned());
-            is_lost = true;
-        }
+        self.outcome.losers.extend(holders(number, &message, shared).into_iter().cloned());
         self.outcome.messages.insert(number, is_lost);
         Stage::FindOwners(number)
     }
@@ -356,4 +349,26 @@ impl Eviction {
         self.totals.push(Total::default());
         self.totals.len() - 1
     }
+}
+
+/// Returns the sessions for which a message's assignments count. One without a holder counts for one member of each user
+/// that may read it, so that no single user's backlog can push it out.
+fn holders<'a>(number: u64, message: &Message, shared: &'a mut Shared) -> Vec<&'a SessionId> {
+    let Shared { mirror, readers, work, .. } = shared;
+    let mut all = Vec::new();
+    for assignment in mirror.groups.of_messages(number..=number) {
+        work.spend(3 * LOOKUP_NS);
+        if let Some(holder) = &assignment.member {
+            all.push(holder);
+        } else if let Some(group) = mirror.groups.get(&assignment.group) {
+            let key = Range::Key(topic::key(mirror.prefix(), &message.content.topic));
+            let of_previous_user = |it: &&SessionId| {
+                work.spend(3 * LOOKUP_NS);
+                group.members.range(..it.first_of_user()).next_back()
+            };
+            let members = std::iter::successors(group.members.last(), of_previous_user);
+            all.extend(members.filter(|it| readers.verdict(it, &key) != Verdict::Denied));
+        }
+    }
+    all
 }

@@ -212,11 +212,6 @@ impl Groups {
         self.by_message.range(first..=last).map(|id| &self.assignments[&id.number].1)
     }
 
-    /// Returns the session for which an assignment counts in a full log: its holder, or else any member of its group.
-    pub(crate) fn answering_for<'a>(&'a self, assignment: &'a Assignment) -> Option<&'a SessionId> {
-        assignment.member.as_ref().or_else(|| self.get(&assignment.group)?.members.first())
-    }
-
     pub(crate) fn is_assigned(&self, message: u64) -> bool {
         self.of_messages(message..=message).next().is_some()
     }

@@ -314,3 +314,19 @@ fn an_eviction_records_the_loss_of_a_message_that_a_group_has_not_pulled() {
     let output = run(&mut rig, "release g1 feed");
     assert!(output.contains("lost m") && output.contains("cut=1"), "{output}");
 }
+
+#[test]
+fn the_backlog_of_one_member_does_not_evict_a_returned_message_of_its_group() {
+    let mut rig = two_users();
+    run(&mut rig, "allow bad job\nallow good job\nlimits g1 bytes=20000");
+    for (name, user) in [("a", "bad"), ("b", "good"), ("c", "good")] {
+        run(&mut rig, &format!("connect {name} g1 user={user} expiry=600"));
+        run(&mut rig, &format!("subscribe {name} \"$share/g/job/1\" qos=1"));
+    }
+    run(&mut rig, "subscribe a \"job/own/+\" qos=1\ndrop a\ndrop b\nput \"mqtt/job/1\" v");
+    assert!(run(&mut rig, "unsubscribe c \"$share/g/job/1\"").contains("to nobody"));
+    put_all(&mut rig, (0..200).map(|it| format!("job/own/{it}")));
+    let output = run(&mut rig, "wait 5000\nconnect b g1 user=good expiry=600");
+    assert!(rig.gateways["g1"].broker.mirror().log_size().0 < 100);
+    assert!(output.contains("b: PUBLISH job/1"), "{output}");
+}
