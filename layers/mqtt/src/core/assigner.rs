@@ -10,7 +10,7 @@ use quorate_protocol::command::{Operation, Range, Txn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::filter_index::FilterIndex;
-use super::groups::{Group, SLOTS};
+use super::groups::Group;
 use super::log::{Found, Search};
 use super::message::Message;
 use super::mirror::{Mirror, Update};
@@ -53,6 +53,7 @@ struct Taker {
     /// Decides a tie.
     order: usize,
     member: SessionId,
+    slots: usize,
     may_read_parent: bool,
 }
 
@@ -208,19 +209,20 @@ impl GroupTurn<'_> {
             };
             let held = group.held.get(&Some(member.clone())).map_or(0, BTreeSet::len);
             let may_read_parent = readers.verdict(member, &parent_key) == Verdict::Allowed;
-            self.offer(Taker { held, order, member: member.clone(), may_read_parent });
+            let slots = mirror.groups.slots_of(member);
+            self.offer(Taker { held, order, member: member.clone(), slots, may_read_parent });
         }
         for (holder, held) in &group.held {
             if holder.as_ref().is_none_or(|it| !able.contains(it)) {
                 // An offline member keeps its messages for its return. Any other connection would wait behind them.
                 let is_offline = |it| group.members.contains(it) && !group.is_online(it);
-                self.hand_over(held, holder.as_ref().is_none_or(is_offline), mirror);
+                self.hand_over(held, holder.as_ref().filter(|it| !is_offline(*it)), mirror);
             } else if let Some(holder) = holder.as_ref().filter(|_| self.parent.is_some())
                 && readers.verdict(holder, &parent_key) == Verdict::Denied
             {
                 work.spend(held.len() as u64 * LOOKUP_NS);
                 let unreadable = held.iter().filter(|id| self.is_parent(id.message, mirror));
-                self.hand_over(&unreadable.copied().collect(), false, mirror);
+                self.hand_over(&unreadable.copied().collect(), Some(holder), mirror);
             }
         }
         self.pull(group, search, mirror, work)
@@ -278,8 +280,14 @@ impl GroupTurn<'_> {
         Awaits::Change
     }
 
-    /// Moves assignments to free slots. Unless they `may_stay`, the others are left without a holder.
-    fn hand_over(&mut self, held: &BTreeSet<AssignmentId>, may_stay: bool, mirror: &Mirror) {
+    /// Moves assignments to free slots. If a member must return them, the others are left without a holder.
+    fn hand_over(
+        &mut self,
+        held: &BTreeSet<AssignmentId>,
+        returned_by: Option<&SessionId>,
+        mirror: &Mirror,
+    ) {
+        let may_stay = returned_by.is_none();
         for id in held {
             if self.is_full() || (may_stay && self.takers.is_empty()) {
                 return;
@@ -289,7 +297,7 @@ impl GroupTurn<'_> {
                 if may_stay {
                     continue;
                 }
-                self.put(id.message, None);
+                self.put(id.message, None, returned_by.cloned());
             }
             self.operations.push(records::delete(Range::Key(id.key())));
         }
@@ -344,14 +352,14 @@ impl GroupTurn<'_> {
     fn place(&mut self, message: u64, mirror: &Mirror) -> bool {
         let is_parent = self.is_parent(message, mirror);
         match self.takers.iter().find(|it| it.may_read_parent || !is_parent) {
-            Some(taker) => self.put(message, Some(taker.clone())),
+            Some(taker) => self.put(message, Some(taker.clone()), None),
             None if self.has_parent_reader || self.takers.is_empty() => return false,
             None => self.dropped += 1,
         }
         true
     }
 
-    fn put(&mut self, message: u64, taker: Option<Taker>) {
+    fn put(&mut self, message: u64, taker: Option<Taker>, returned_by: Option<SessionId>) {
         let member = taker.as_ref().map(|it| it.member.clone());
         if let Some(taker) = taker {
             self.takers.remove(&taker);
@@ -359,11 +367,12 @@ impl GroupTurn<'_> {
         }
         self.head.last += 1;
         let key = AssignmentId { message, number: self.head.last }.key();
-        self.operations.push(records::put(key, &Assignment { member, group: self.name.clone() }));
+        let assignment = Assignment { member, returned_by, group: self.name.clone() };
+        self.operations.push(records::put(key, &assignment));
     }
 
     fn offer(&mut self, taker: Taker) {
-        if taker.held < SLOTS {
+        if taker.held < taker.slots {
             self.takers.insert(taker);
         }
     }

@@ -192,7 +192,7 @@ impl Eviction {
             return Stage::Rank;
         }
         owners.extend(holders(number, &message, shared).iter().map(|it| self.index_of(it)));
-        let bytes = message.content.bytes() + shared.mirror.groups.bytes_for(number);
+        let bytes = message.content.bytes();
         let mut depth = UNPROTECTED;
         for owner in owners {
             let total = &mut self.totals[owner];

@@ -16,6 +16,9 @@ use super::work::{LOOKUP_NS, Work};
 /// The number of assignments that one member can have in one group.
 pub(crate) const SLOTS: usize = 32;
 
+/// The size of a user's assignments at which each of its members has only one slot.
+const USER_BYTES_MAX: usize = 4 << 20;
+
 /// The approximate memory used by an assignment, excluding its filter.
 const ASSIGNMENT_BYTES: usize = 400;
 
@@ -50,7 +53,8 @@ pub(crate) struct Groups {
     assignments: BTreeMap<u64, (AssignmentId, Assignment)>,
     by_message: BTreeSet<AssignmentId>,
     by_member: BTreeSet<(SessionId, u64)>,
-    bytes: usize,
+    /// The size of the assignments of each [owner](SessionId::owner) that has any.
+    bytes: BTreeMap<String, usize>,
 }
 
 impl Group {
@@ -155,9 +159,9 @@ impl Groups {
     }
 
     pub(crate) fn assign(&mut self, id: AssignmentId, assignment: Assignment) {
-        let Assignment { member, group } = &assignment;
+        let Assignment { member, group, .. } = &assignment;
         self.change(group, |it| it.held.entry(member.clone()).or_default().extend([id]));
-        self.bytes += bytes_of(&assignment);
+        *self.bytes.entry(owner_of(&assignment).to_owned()).or_default() += bytes_of(&assignment);
         self.by_message.insert(id);
         self.by_member.extend(member.clone().map(|member| (member, id.number)));
         self.assignments.insert(id.number, (id, assignment));
@@ -166,9 +170,13 @@ impl Groups {
     /// Removes an assignment, and returns its group.
     pub(crate) fn unassign(&mut self, id: AssignmentId) -> Option<Arc<str>> {
         let (id, assignment) = self.assignments.remove(&id.number)?;
-        self.bytes -= bytes_of(&assignment);
+        let bytes = self.bytes.get_mut(owner_of(&assignment)).expect("`assign` has added it");
+        *bytes -= bytes_of(&assignment);
+        if *bytes == 0 {
+            self.bytes.remove(owner_of(&assignment));
+        }
         self.by_message.remove(&id);
-        let Assignment { member, group } = assignment;
+        let Assignment { member, group, .. } = assignment;
         self.change(&group, |group| {
             let held = group.held.get_mut(&member).expect("`assign` has added it");
             held.remove(&id);
@@ -182,14 +190,11 @@ impl Groups {
         Some(group)
     }
 
-    /// Returns the accounted size of all assignments.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Returns the accounted size of the assignments of one message.
-    pub(crate) fn bytes_for(&self, message: u64) -> usize {
-        self.of_messages(message..=message).map(bytes_of).sum()
+    /// Returns the number of slots that a member has now. It is never zero, so a member that waits for a slot has
+    /// something to acknowledge, which wakes its group.
+    pub(crate) fn slots_of(&self, member: &SessionId) -> usize {
+        let is_full = self.bytes.get(member.owner()).is_some_and(|it| *it >= USER_BYTES_MAX);
+        if is_full { 1 } else { SLOTS }
     }
 
     /// Returns a member's assignments whose own numbers are above `after`, in order.
@@ -219,4 +224,8 @@ impl Groups {
 
 fn bytes_of(assignment: &Assignment) -> usize {
     ASSIGNMENT_BYTES + assignment.group.len()
+}
+
+fn owner_of(assignment: &Assignment) -> &str {
+    assignment.member.as_ref().or(assignment.returned_by.as_ref()).map_or("", SessionId::owner)
 }

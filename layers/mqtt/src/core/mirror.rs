@@ -282,10 +282,10 @@ impl Mirror {
         backlogs
     }
 
-    /// Returns the number of messages in the log, and their accounted size including their assignments.
+    /// Returns the number of messages in the log, and their accounted size.
     #[must_use]
     pub fn log_size(&self) -> (usize, usize) {
-        (self.log.len(), self.log.bytes() + self.groups.bytes())
+        (self.log.len(), self.log.bytes())
     }
 
     /// Returns the publication time of the oldest logged message.

@@ -429,6 +429,8 @@ impl GroupPosition {
 pub struct Assignment {
     /// `None` while the message waits for a free slot of a member that may read it.
     pub member: Option<SessionId>,
+    /// Without a member, the previous one. The assignment still counts for it.
+    pub returned_by: Option<SessionId>,
     /// The full filter, `$share/GROUP/FILTER`, which also identifies the group.
     pub group: Arc<str>,
 }

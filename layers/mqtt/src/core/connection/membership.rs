@@ -8,7 +8,6 @@ use rmqtt_codec::types::{Publish, QoS};
 use super::delivery::{SendOutcome, may_read, packet_of};
 use super::link::Link;
 use super::window::{IN_FLIGHT_MAX, Source, Window};
-use crate::core::groups::SLOTS;
 use crate::core::records::AssignmentId;
 use crate::core::shared::Shared;
 use crate::core::subscriptions::Subscriptions;
@@ -24,6 +23,8 @@ pub(super) struct Membership {
     /// The assignments that are finished, but not deleted yet. The transaction in flight deletes the first `deleting`.
     finished: Vec<AssignmentId>,
     deleting: usize,
+    /// The number of slots that the member had when it last got a message.
+    slots: usize,
     /// The number of upcoming messages that get the DUP flag, if their assignments are numbered up to `dups_through`.
     dups_left: usize,
     dups_through: u64,
@@ -52,6 +53,7 @@ impl Membership {
         let (id, assignment) = assigned.next().ok_or(SendOutcome::Empty)?;
         drop(assigned);
         let id = *id;
+        self.slots = mirror.groups.slots_of(&link.session);
         // Only a forged assignment lacks its message.
         let Some(message) = mirror.log.get(id.message).cloned() else {
             self.sent_through = id.number;
@@ -93,7 +95,7 @@ impl Membership {
 
     /// Returns whether the device might run out of messages unless its slots are freed now.
     pub(super) fn is_urgent(&self) -> bool {
-        self.finished.len() - self.deleting >= SLOTS / 2
+        self.finished.len() - self.deleting >= self.slots.div_ceil(2).max(1)
     }
 
     /// Returns the assignments that the next transaction must delete.

@@ -330,3 +330,20 @@ fn the_backlog_of_one_member_does_not_evict_a_returned_message_of_its_group() {
     assert!(rig.gateways["g1"].broker.mirror().log_size().0 < 100);
     assert!(output.contains("b: PUBLISH job/1"), "{output}");
 }
+
+#[test]
+fn the_assignments_of_one_user_are_bounded_and_evict_nothing() {
+    let mut rig = two_users();
+    run(&mut rig, "allow bad job\nallow good job\nlimits g1 bytes=1000000");
+    run(&mut rig, "connect b g1 user=good expiry=600\nsubscribe b \"job/+\" qos=1\ndrop b");
+    for name in ["x", "y"] {
+        run(&mut rig, &format!("connect {name} g1 user=bad"));
+        subscribe_all(&mut rig, (0..64).map(|it| format!("$share/{it:0900}/job/+")));
+        rig.settle();
+    }
+    put_all(&mut rig, (0..2 * SLOTS).map(|it| format!("job/{it}")));
+    let output = run(&mut rig, "wait 1000\nconnect b g1 user=good expiry=600");
+    assert_eq!(output.matches("b: PUBLISH").count(), 2 * SLOTS);
+    let assigned = rig.gateways["g1"].broker.mirror().groups.of_messages(0..=u64::MAX).count();
+    assert!((3_000..3_700).contains(&assigned), "{assigned} of {}", 64 * 2 * SLOTS);
+}
