@@ -18,7 +18,7 @@ groups:
           summary: "The cluster is unavailable."
           action: "Run `quorate status` to find the missing machines, and restart them. No data is lost if their disks are intact. See docs/runbooks/quorum-lost.md."
       - alert: QuorateDataAtRisk
-        expr: max by (code) (quorate_finding{code=~"store_full|cursor_lost|shard_suspended|archive_stopped|archive_shared"})
+        expr: max by (code) (quorate_finding{code=~"store_full|cursor_lost|states_differ|shard_suspended|mqtt_prefix_moved|archive_stopped|archive_shared"})
         labels: { severity: critical }
         annotations:
           summary: "Writes are refused, or changes were lost: {{ $labels.code }}."
