@@ -11,6 +11,48 @@ use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+/// A client whose output is backed up may open this many HTTP/2 streams, and another one for each `STREAM_BYTES` that it
+/// reads. The library queues an answer even for a stream that no account has seen, or that was cancelled.
+const BLOCKED_STREAMS_MAX: usize = 1_024;
+const STREAM_BYTES: usize = 256;
+
+/// Finds the HEADERS frames in the input of a connection.
+#[derive(Default)]
+struct Frames {
+    /// The part of the next frame's head that has arrived.
+    head: Vec<u8>,
+    /// The number of bytes before that head. `None` at the start of the connection.
+    rest: Option<usize>,
+}
+
+impl Frames {
+    const HEAD_BYTES: usize = 9;
+    const HEADERS: u8 = 1;
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+    fn count_headers(&mut self, mut input: &[u8]) -> usize {
+        let mut count = 0;
+        loop {
+            if let Some(rest) = &mut self.rest {
+                let skipped = input.len().min(*rest);
+                *rest -= skipped;
+                input = &input[skipped..];
+            }
+            let (part, later) = input.split_at(input.len().min(Self::HEAD_BYTES - self.head.len()));
+            self.head.extend_from_slice(part);
+            input = later;
+            let [a, b, c, kind, _, _, _, _, _] = self.head[..] else { return count };
+            count += usize::from(kind == Self::HEADERS);
+            self.rest = Some(match self.rest {
+                Some(_) => u32::from_be_bytes([0, a, b, c]) as usize,
+                // HTTP/1 has no frames.
+                None => Self::PREFACE.strip_prefix(&self.head[..]).map_or(usize::MAX, <[u8]>::len),
+            });
+            self.head.clear();
+        }
+    }
+}
+
 /// The input that a connection may still read before the other tasks run.
 ///
 /// The socket cannot tell by itself when they have run, because HTTP/2 polls it again for each request that it accepts.
@@ -33,11 +75,34 @@ pub(super) struct Socket<S> {
     turn: ReadTurn,
     /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
+    frames: Frames,
+    /// The output that the client must read for the streams that it has opened while the socket was blocked.
+    owed_bytes: usize,
+    is_blocked: bool,
 }
 
 impl<S: Unpin> Socket<S> {
     pub(super) fn new(inner: S, turn: ReadTurn) -> Self {
-        Self { inner, turn, write_timeout: None }
+        Self {
+            inner,
+            turn,
+            write_timeout: None,
+            frames: Frames::default(),
+            owed_bytes: 0,
+            is_blocked: false,
+        }
+    }
+
+    fn set_blocked(&mut self, is_blocked: bool, cx: &Context<'_>) {
+        if std::mem::replace(&mut self.is_blocked, is_blocked) && !is_blocked {
+            // A read may have stopped without waiting for the socket.
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    fn note_written(&mut self, written: usize) -> usize {
+        self.owed_bytes = self.owed_bytes.saturating_sub(written);
+        written
     }
 
     fn poll_output<T>(
@@ -46,6 +111,7 @@ impl<S: Unpin> Socket<S> {
         write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let written = write(Pin::new(&mut self.inner), cx);
+        self.set_blocked(written.is_pending(), cx);
         if written.is_ready() {
             self.write_timeout = None;
             return written;
@@ -66,6 +132,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.is_blocked {
+            self.owed_bytes = 0;
+        } else if self.owed_bytes >= BLOCKED_STREAMS_MAX * STREAM_BYTES {
+            return Poll::Pending;
+        }
         // HTTP/2 would otherwise read thousands of requests before the first one is charged.
         let left = self.turn.0.load(Ordering::Relaxed);
         if left == 0 {
@@ -75,6 +146,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
         let read = Pin::new(&mut self.inner).poll_read(cx, &mut part);
         let bytes = part.filled().len();
+        let streams = self.frames.count_headers(part.filled());
+        self.owed_bytes += streams * STREAM_BYTES;
         buffer.advance(bytes);
         self.turn.0.store(left - bytes, Ordering::Relaxed);
         read
@@ -88,6 +161,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.poll_output(cx, |inner, cx| inner.poll_write(cx, bytes))
+            .map_ok(|it| self.note_written(it))
     }
 
     fn poll_write_vectored(
@@ -96,6 +170,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.poll_output(cx, |inner, cx| inner.poll_write_vectored(cx, slices))
+            .map_ok(|it| self.note_written(it))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -105,6 +180,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // A flush that succeeds does not stop the timer: without TLS, it does nothing.
         let flushed = Pin::new(&mut self.inner).poll_flush(cx);
+        self.set_blocked(flushed.is_pending(), cx);
         match flushed {
             Poll::Ready(outcome) => Poll::Ready(outcome),
             Poll::Pending => self.poll_output(cx, |_, _| Poll::Pending),
@@ -121,6 +197,26 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
+
+    #[tokio::test]
+    async fn new_streams_wait_while_output_is_backed_up_but_bodies_do_not() {
+        let frame = |kind| [0, 0, 1, kind, 0, 0, 0, 0, 1, 1];
+        let start = [Frames::PREFACE, &frame(0).repeat(5_000)].concat();
+        let input = [&start[..], &frame(Frames::HEADERS).repeat(5_000)].concat();
+        let (mut client, output) = tokio::io::duplex(STREAM_BYTES);
+        let turn = ReadTurn(Arc::new(usize::MAX.into()));
+        let mut socket = Socket::new(tokio::io::join(&input[..], output), turn);
+        let cx = &mut Context::from_waker(Waker::noop());
+        let mut buffer = [0; STREAM_BYTES];
+        for wanted in [start.len() + 10 * BLOCKED_STREAMS_MAX - 1, 10, 10] {
+            while Pin::new(&mut socket).poll_write(cx, &buffer).is_ready() {}
+            let read_byte = |_: &&u8| {
+                Pin::new(&mut socket).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_ready()
+            };
+            assert_eq!(input.iter().take_while(read_byte).count(), wanted);
+            assert!(Pin::new(&mut client).poll_read(cx, &mut ReadBuf::new(&mut buffer)).is_ready());
+        }
+    }
 
     #[tokio::test]
     async fn a_task_reads_one_turn_of_input_however_often_it_polls() {
