@@ -11,7 +11,7 @@ mod socket;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use quorate_transport::admission::account::{Urgency, accounts};
 use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, REFUSAL_BYTES};
 use quorate_transport::listen::port::Visitor;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use self::output::{Charge, Output, SLICE_BYTES, until_unread};
@@ -41,6 +42,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
 /// the pause arrive at once.
 const CANCELLED_MAX: usize = 1_024;
+
+/// HTTP/2 never frees a stream that was cancelled while it waited for the connection's window. After this many unsent
+/// pieces, the client is told to use a new connection for its next requests. After as many requests more, it is evicted.
+const ABANDONED_MAX: usize = 1_024;
 
 /// What a gateway says about a request from its head alone.
 #[derive(Debug)]
@@ -103,9 +108,18 @@ pub async fn serve<P: Protocol>(
         .max_pending_accept_reset_streams(CANCELLED_MAX);
     P::configure(&mut server);
     let refusals = accounts().refusals.part(usize::MAX);
+    let abandoned = Arc::new(AtomicUsize::new(0));
+    let (must_renew, late_requests) = (Notify::new(), AtomicUsize::new(0));
     let was_used = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         was_used.store(true, Ordering::Relaxed);
+        if abandoned.load(Ordering::Relaxed) > ABANDONED_MAX {
+            match late_requests.fetch_add(1, Ordering::Relaxed) {
+                0 => must_renew.notify_one(),
+                ABANDONED_MAX => visitor.slot.evict(),
+                _ => {}
+            }
+        }
         let Head { credentials, urgency, extra_bytes } = P::describe(&request);
         let bytes = GATEWAY_REQUEST_BYTES + head_bytes(&request) + extra_bytes;
         let version = request.version();
@@ -125,7 +139,8 @@ pub async fn serve<P: Protocol>(
                     (Charge::Refusal(Arc::new(refusals.hold(REFUSAL_BYTES))), refusal)
                 }
             };
-        async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge)) }
+        let abandoned = abandoned.clone();
+        async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge, abandoned)) }
     });
     let turn = ReadTurn::default();
     let socket = TokioIo::new(Socket::new(socket, turn.clone()));
@@ -137,10 +152,14 @@ pub async fn serve<P: Protocol>(
             sleep(idle_timeout).await;
         }
     };
-    // A broken connection is normal: the client reconnects.
-    tokio::select! {
-        () = until_unread(turn.run(serving.as_mut())) => return,
-        () = idle => {}
+    let mut idle = pin!(idle);
+    loop {
+        // A broken connection is normal: the client reconnects.
+        tokio::select! {
+            () = until_unread(turn.run(serving.as_mut())) => return,
+            () = must_renew.notified() => serving.as_mut().graceful_shutdown(),
+            () = &mut idle => break,
+        }
     }
     serving.as_mut().graceful_shutdown();
     let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;

@@ -8,9 +8,11 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Response, Version};
@@ -87,19 +89,54 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
+/// A piece of a body.
+pub(super) struct Piece {
+    bytes: Bytes,
+    /// Counts the pieces of the connection that were dropped unsent.
+    abandoned: Arc<AtomicUsize>,
+}
+
+impl Buf for Piece {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        if self.has_remaining() {
+            self.abandoned.fetch_add(1, Relaxed);
+        }
+    }
+}
+
 /// The body of a response.
 pub(super) struct Output<B> {
     body: B,
     /// The part of the body's last frame that has not been handed out.
     rest: Bytes,
     charge: Charge,
+    abandoned: Arc<AtomicUsize>,
 }
 
 impl<B: Body> Output<B> {
+    fn piece(&self, bytes: Bytes) -> Piece {
+        Piece { bytes, abandoned: self.abandoned.clone() }
+    }
+
     pub(super) fn of(
         mut response: Response<B>,
         version: Version,
         charge: Charge,
+        abandoned: Arc<AtomicUsize>,
     ) -> Response<Self> {
         if version == Version::HTTP_2 && response.body().is_end_stream() {
             // The head can wait in the connection long after its task has ended, so a header must carry the charge.
@@ -112,24 +149,26 @@ impl<B: Body> Output<B> {
             value.set_sensitive(true);
             headers.insert(name, value);
         }
-        response.map(|body| Self { body, rest: Bytes::new(), charge })
+        response.map(|body| Self { body, rest: Bytes::new(), charge, abandoned })
     }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for Output<B> {
-    type Data = Bytes;
+    type Data = Piece;
     type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    ) -> Poll<Option<Result<Frame<Piece>, B::Error>>> {
         if self.rest.is_empty() {
             LAST.set(Progress::NothingUnread);
             match ready!(Pin::new(&mut self.body).poll_frame(cx)).map(|it| it.map(Frame::into_data))
             {
                 Some(Ok(Ok(bytes))) => self.rest = self.charge.attach_to(bytes),
-                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Ok(Err(trailers))) => {
+                    return Poll::Ready(Some(Ok(trailers.map_data(|it| self.piece(it)))));
+                }
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }
@@ -139,7 +178,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Output<B> {
             ..=SLICE_BYTES => std::mem::take(&mut self.rest),
             _ => self.rest.split_to(SLICE_BYTES),
         };
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(self.piece(piece)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -172,7 +211,7 @@ mod tests {
     async fn read_with(pause: std::time::Duration) -> usize {
         let charge = Charge::Refusal(Arc::new(Arc::new(Budget::new(1)).hold(1)));
         let response = Response::new(Full::new(Bytes::from(vec![0; 3 * SLICE_BYTES])));
-        let mut body = Output::of(response, Version::HTTP_2, charge).into_body();
+        let mut body = Output::of(response, Version::HTTP_2, charge, Arc::default()).into_body();
         let mut pieces = 0;
         until_unread(async {
             while body.frame().await.is_some() {

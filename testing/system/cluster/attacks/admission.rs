@@ -176,6 +176,26 @@ fn cancelled_requests_do_not_close_their_connection() {
 }
 
 #[test]
+fn a_connection_that_cancels_every_response_unread_is_closed() {
+    block_on(async {
+        let machine = Machine::plain().await;
+        for (window, is_closed) in [(0, true), (1_000, false)] {
+            let connection = Http2::with_window(&machine.etcd, FOE, window).await.unwrap();
+            let cancelling = async {
+                for _ in 0..1_500 {
+                    let (_, mut body) = connection.start(Ask::new("GET", "/version")).await.ok()?;
+                    if window > 0 {
+                        body.data().await?.ok()?;
+                    }
+                }
+                Some(())
+            };
+            assert_eq!(cancelling.await.is_none(), is_closed, "with a window of {window}");
+        }
+    });
+}
+
+#[test]
 fn a_byte_after_a_large_message_does_not_keep_that_message_in_memory() {
     block_on(async {
         let machine = Machine::with_passwords().await;
