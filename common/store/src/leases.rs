@@ -27,7 +27,7 @@ pub struct Lease {
     /// The time that the lease stays valid without a keepalive. The coordinator tracks the time.
     pub ttl: Millis,
     /// The user who owns the lease. `None` if it was granted while access control was off, in which case every user may
-    /// use it.
+    /// renew it.
     pub owner: Option<Name>,
     /// The lease belongs to the shard that owns this key. Without a key, the lease stays in this shard.
     pub key: Option<Key>,

@@ -311,7 +311,7 @@ impl LimitedUser<'_> {
         Ok(())
     }
 
-    /// A key of another user would keep the holder of a lease without an owner from revoking it.
+    /// Checks that the user may attach a key. On an ownerless lease, a foreign key would block the holder's revocation.
     fn attaches(&self, id: LeaseId) -> Result<(), Forbidden> {
         self.lease(id)?;
         let first = self
@@ -326,7 +326,7 @@ impl LimitedUser<'_> {
         }
     }
 
-    /// Every user may renew a lease without an owner, but revoking it deletes its keys.
+    /// Checks that the user may revoke a lease. An ownerless lease requires write permission for all its keys.
     fn revokes(&self, id: LeaseId) -> Result<(), Forbidden> {
         self.lease(id)?;
         let Some(lease) = self.store.leases.get(id).filter(|it| it.owner.is_none()) else {

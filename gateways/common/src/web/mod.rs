@@ -43,7 +43,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// the pause arrive at once.
 const CANCELLED_MAX: usize = 1_024;
 
-/// HTTP/2 never frees a stream that was cancelled while it waited for the connection's window. After this many unsent
+/// The h2 crate keeps a stream that was cancelled while it waited for the connection's window. After this many unsent
 /// pieces, the client is told to use a new connection for its next requests. After as many requests more, it is evicted.
 const ABANDONED_MAX: usize = 1_024;
 

@@ -1,4 +1,5 @@
 //! A gateway's socket: it fails if the client stops reading, and shares the thread with the other connections.
+//! While its output is blocked, it also limits the new HTTP/2 streams that it reads.
 
 use std::future::poll_fn;
 use std::io;
