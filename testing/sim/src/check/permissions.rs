@@ -1,18 +1,20 @@
 //! Checks access control. A user who has lost a permission can no longer use it to write, or to see later writes. No
 //! entry is denied while its author has the required permission.
 //!
-//! The checker derives the permissions from the administrator's commands in the log. It never asks the store for them.
+//! The checker derives the permissions from the administrator's commands in the log. It asks the store only for
+//! the keys and the owner of a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof};
 use quorate_protocol::command::{Answer, Command, Operation, Range, Txn};
 use quorate_protocol::entry::Entry;
-use quorate_protocol::ids::{Index, Revision};
-use quorate_store::ApplyResult;
+use quorate_protocol::ids::{Index, LeaseId, Revision};
+use quorate_store::{ApplyResult, Store};
 
 use super::FirstViolation;
 use super::applied::Applied;
+use super::history::apply;
 use crate::figures::Figures;
 
 /// A permission that a request needs.
@@ -129,9 +131,12 @@ impl Permissions {
             rules.index = cluster.first.index;
             rules.revision = Revision(cluster.first.index.0);
             history.push(rules.clone());
+            let mut store = cluster.state_after(0);
             for entry in &cluster.entries {
+                let needs = needs_of_command(&entry.command, &store);
+                apply(&mut store, entry.clone());
                 let Some(result) = applied.result(entry.id) else { continue };
-                self.check_entry(&rules, entry, result, figures);
+                self.check_entry(&rules, entry, &needs, result, figures);
                 rules.apply(entry, result);
                 if rules.index == entry.id.index {
                     figures.count("permissions changed");
@@ -163,6 +168,7 @@ impl Permissions {
         &mut self,
         rules: &AccessModel,
         entry: &Entry,
+        needs: &[Need],
         result: &ApplyResult,
         figures: &mut Figures,
     ) {
@@ -172,11 +178,7 @@ impl Permissions {
             // A retry returns the result of the first attempt, even if the permissions have changed since.
             _ => return,
         };
-        let needs = match &entry.command {
-            Command::Txn(txn) => needs_of(txn),
-            _ => vec![Need::Lease],
-        };
-        self.wrong.unless(rules.allow(&entry.author.who, &needs) == answer.is_some(), || {
+        self.wrong.unless(rules.allow(&entry.author.who, needs) == answer.is_some(), || {
             format!("{entry:?} gave {result:?} under {rules:?}")
         });
         if answer.is_none() {
@@ -184,6 +186,25 @@ impl Permissions {
         } else if entry.author.who.name().is_some() {
             figures.count("permissions of a writer checked");
         }
+    }
+}
+
+/// A lease without an owner is protected by its keys: revoking it needs all of them, and attaching to it the first.
+fn needs_of_command(command: &Command, before: &Store) -> Vec<Need> {
+    let keys_of = |lease: LeaseId| {
+        let ownerless = before.lease(lease).filter(|it| it.owner.is_none());
+        ownerless
+            .into_iter()
+            .flat_map(|it| &it.keys)
+            .map(|key| Need::Write(Range::Key(key.clone())))
+    };
+    match command {
+        Command::Txn(txn) => {
+            let attached = txn.footprints().filter_map(|it| keys_of(it.lease).next());
+            attached.chain(needs_of(txn)).collect()
+        }
+        Command::Revoke { lease, .. } => keys_of(*lease).chain([Need::Lease]).collect(),
+        _ => vec![Need::Lease],
     }
 }
 
