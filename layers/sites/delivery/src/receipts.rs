@@ -61,20 +61,30 @@ pub fn receipts_for(committed: &[KeyChange]) -> Vec<Txn> {
             }
         }
     }
-    let deleted: Vec<_> =
-        newest.iter().filter(|(_, it)| it.is_none()).map(|(key, _)| key).collect();
-    // A span, because a single key that exceeds `key_bytes_max` would fail the other deletes of its transaction.
-    let delete = |key: &&&Key| {
-        let first = receipt_key(key);
-        let end = [first.as_bytes(), b"\0"].concat().into();
-        Operation::Delete(Delete::of(Range::Span(first, Some(end))))
-    };
-    let longest = deleted.iter().map(|key| key.len()).max().unwrap_or(1);
-    let count = (DELETED_BYTES_MAX / longest).clamp(1, DELETES_MAX);
-    let deletes =
-        deleted.chunks(count).map(|keys| Txn::of(Vec::from_iter(keys.iter().map(delete))));
+    let deleted = newest.iter().filter(|(_, it)| it.is_none()).map(|(key, _)| receipt_key(key));
     let raises = newest.iter().filter_map(|(key, it)| Some(raise(receipt_key(key), it.as_ref()?)));
-    raises.chain(deletes).collect()
+    raises.chain(delete_all(deleted)).collect()
+}
+
+fn delete_all(keys: impl Iterator<Item = Key>) -> Vec<Txn> {
+    let (mut txns, mut bytes) = (Vec::<Txn>::new(), 0);
+    for key in keys {
+        let key_bytes = key.len();
+        // A span, because a single key that exceeds `key_bytes_max` would fail the other deletes of its transaction.
+        let end = [key.as_bytes(), b"\0"].concat().into();
+        let delete = Operation::Delete(Delete::of(Range::Span(key, Some(end))));
+        bytes += key_bytes;
+        match txns.last_mut() {
+            Some(txn) if txn.then.len() < DELETES_MAX && bytes <= DELETED_BYTES_MAX => {
+                txn.then.push(delete);
+            }
+            _ => {
+                txns.push(Txn::of([delete]));
+                bytes = key_bytes;
+            }
+        }
+    }
+    txns
 }
 
 /// Writes a receipt, unless a faster sink has confirmed at least as much for the same spool.
@@ -135,5 +145,16 @@ mod tests {
         assert_eq!(receipts_for(&revision(1, position)).len(), 1);
         assert_eq!(receipts_for(&revision(1_000, position)).len(), 0);
         assert_eq!(receipts_for(&revision(1_000, None)).len(), 2);
+    }
+
+    #[test]
+    fn deletes_are_divided_by_their_total_size() {
+        for (long_keys, txns) in [(1, 1), (100, 7)] {
+            let mut changes = revision(100, None);
+            for (number, change) in changes.iter_mut().take(long_keys).enumerate() {
+                change.key = format!("{number:08000}.spool").into();
+            }
+            assert_eq!(receipts_for(&changes).len(), txns);
+        }
     }
 }
