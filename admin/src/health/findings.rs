@@ -64,6 +64,12 @@ impl Health {
         self.current_nodes().filter(move |it| it.node.is_some_and(|node| beside.contains(node)))
     }
 
+    /// Returns the coordinator's finding that the states differ.
+    pub(super) fn disagreement(&self) -> Option<&Finding> {
+        let coordinator = self.status_of(self.view.as_ref()?.coordinator)?;
+        coordinator.findings.iter().find(|it| it.is(&kinds::STATES_DIFFER))
+    }
+
     fn outage_finding(&self) -> Option<Finding> {
         let why = self.outage()?;
         if self.is_of_observers() {
@@ -75,6 +81,9 @@ impl Health {
         }
         let finding =
             kinds::CLUSTER_UNAVAILABLE.found(format!("the cluster is unavailable: {why}"));
+        if let Some(disagreement) = self.disagreement() {
+            return Some(finding.remedy(disagreement.remedy.as_str()));
+        }
         let leader = self.server().filter(|server| !server.is_leaderless() || self.is_unformed());
         let waits = leader.and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));

@@ -192,6 +192,9 @@ impl Health {
             let blame = || format!("the coordinator, {coordinator}, {what}");
             return Some(self.lost_majority().unwrap_or_else(blame));
         }
+        if self.disagreement().is_some() {
+            return Some("no majority of the nodes has the same data".to_owned());
+        }
         let present = members.iter().filter(|node| self.counts(view, *node)).count();
         let needed = members.write_quorum();
         (present < needed).then(|| {

@@ -148,6 +148,16 @@ fn it_does_not_serve_without_a_majority() {
 }
 
 #[test]
+fn it_does_not_serve_while_the_states_differ() {
+    let differ = quorate_protocol::finding::kinds::STATES_DIFFER.found("reads and writes fail");
+    let mut coordinator = node(1, Role::Coordinator, None, 9);
+    coordinator.status.as_mut().unwrap().findings.push(differ.clone());
+    let health = health(Some(view(3, 1)), None, vec![coordinator, node(2, Role::Member, None, 9)]);
+    assert_eq!(health.outage().unwrap(), "no majority of the nodes has the same data");
+    assert_eq!(health.findings(None)[0].remedy, differ.remedy);
+}
+
+#[test]
 fn a_silent_coordinator_is_blamed_only_while_a_majority_answers() {
     let with = |ids: &[u32]| {
         let nodes = ids.iter().map(|id| node(*id, Role::Member, None, 9));
