@@ -407,7 +407,11 @@ impl Changes {
     }
 
     /// Returns the first change that a snapshot's history includes. It is later than the revision `after`.
+    ///
+    /// Compacted changes are left out even if they are not freed yet. A node that keeps restarting would otherwise carry
+    /// them from each checkpoint into the next.
     pub(crate) fn first_of_whole_revision(&self, after: Revision) -> ChangeSeq {
+        let after = after.max(Revision(self.oldest.0.saturating_sub(1)));
         ChangeSeq(self.first.0 + self.count_through(self.freed.max(after)) as u64)
     }
 }
@@ -500,6 +504,21 @@ mod tests {
     use quorate_protocol::entry_id::EntryId;
 
     use super::*;
+
+    #[test]
+    fn a_snapshot_leaves_out_what_is_kept_only_for_watchers() {
+        let [freed, kept] = [Revision(u64::MAX), Revision(0)].map(|watched| {
+            let mut store = Store::new();
+            store.keep_for_watchers(watched);
+            for index in 1..=5 {
+                store.apply(Entry::of(EntryId::new(1, index), Command::Txn(Txn::put("a", "1"))));
+            }
+            store.apply(Entry::of(EntryId::new(1, 6), Command::Compact { revision: Revision(5) }));
+            let snapshot = store.snapshot().unwrap();
+            Vec::from_iter(std::iter::from_fn(|| store.part(snapshot, 1_000)))
+        });
+        assert_eq!(kept, freed);
+    }
 
     #[test]
     fn a_snapshot_notices_a_flipped_bit_in_any_change_of_the_history() {
