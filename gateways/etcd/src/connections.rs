@@ -22,9 +22,6 @@ use crate::{errors, health};
 /// The maximum size of an HTTP/1 request head, and of a single read from the body.
 const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 
-/// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
-const STREAMS_MAX: u32 = 10_000;
-
 /// The interval between pings on HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -34,14 +31,17 @@ impl Protocol for Port {
     /// Clients keep idle connections open on purpose. They are still closed when the port is full.
     const IDLE_TIMEOUT: Option<Duration> = None;
 
+    fn streams_max() -> u32 {
+        limits().etcd_streams
+    }
+
     fn configure(server: &mut auto::Builder<Executor>) {
         server.http1().header_read_timeout(None).max_buf_size(HTTP1_BUFFER_BYTES);
         server
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .initial_connection_window_size(limits().etcd_window_bytes)
-            .max_concurrent_streams(STREAMS_MAX);
+            .initial_connection_window_size(limits().etcd_window_bytes);
     }
 
     fn logins(&self) -> &Logins {

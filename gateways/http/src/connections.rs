@@ -64,11 +64,14 @@ impl Protocol for Http {
     /// that is closing.
     const IDLE_TIMEOUT: Option<Duration> = Some(Duration::from_secs(120));
 
+    fn streams_max() -> u32 {
+        STREAMS_MAX
+    }
+
     fn configure(server: &mut auto::Builder<Executor>) {
         server.http1().max_buf_size(HEAD_BYTES_MAX);
         server
             .http2()
-            .max_concurrent_streams(STREAMS_MAX)
             .initial_stream_window_size(HTTP_WINDOW_BYTES as u32)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     }

@@ -7,6 +7,7 @@
 //! | the state | 60 % |
 //! | requests and responses | 10 %, and a reserve of 1 % |
 //! | connections and handshakes, except those of devices | at most 16 % |
+//! | the growth of HTTP/2 connections | at most 4 % |
 //! | devices, and the messages that wait for them | at most 9 % |
 
 use std::sync::LazyLock;
@@ -63,6 +64,9 @@ pub const HTTP_WINDOW_BYTES: usize = 64 << 10;
 /// The charge for a refusal that its client has not read yet.
 pub const REFUSAL_BYTES: usize = 2 << 10;
 
+/// The memory that an HTTP/2 connection keeps for each stream that it has ever had at one time.
+pub const STREAM_GROWTH_BYTES: usize = 512;
+
 /// The most unsent output that the kernel holds for one connection. Data in flight does not count.
 pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
@@ -101,6 +105,8 @@ pub struct Limits {
     pub etcd: PortLimits,
     /// The most that a client can send on one connection to the etcd port before it is read.
     pub etcd_window_bytes: u32,
+    /// The maximum number of requests and watches on one such connection. Some clients open a stream for each watch.
+    pub etcd_streams: u32,
     /// The most input that a gateway reads from one connection before it serves the others.
     pub read_turn_bytes: usize,
     /// A port for devices, if the process can open enough files.
@@ -120,12 +126,23 @@ pub struct PortLimits {
     pub sockets: usize,
     /// The age up to which a handshake is protected from sources that have about as many handshakes as its own.
     pub grace: Duration,
+    /// The most memory that all handshakes may keep beyond their typical size.
+    pub handshake_growth_bytes: usize,
+    /// The same for all connections.
+    pub connection_growth_bytes: usize,
 }
 
 impl PortLimits {
     #[must_use]
     pub const fn new(handshakes: usize, connections: usize) -> Self {
-        Self { handshakes, connections, sockets: handshakes + connections, grace: Duration::ZERO }
+        Self {
+            handshakes,
+            connections,
+            sockets: handshakes + connections,
+            grace: Duration::ZERO,
+            handshake_growth_bytes: 0,
+            connection_growth_bytes: 0,
+        }
     }
 
     /// Lowers the limits for a port that can use only this many file descriptors. Handshakes keep at least an eighth.
@@ -153,6 +170,11 @@ impl Limits {
             |full: usize, full_at_mib: usize| (full * (memory / MIB) / full_at_mib).min(full);
         let user_bytes = (memory / 40).min(64 * MIB);
         let handshakes = scaled(512, 1_024);
+        let web = |connections| PortLimits {
+            handshake_growth_bytes: scaled(16 * MIB, 4_096),
+            connection_growth_bytes: memory / 64,
+            ..PortLimits::new(handshakes, scaled(connections, 1_024))
+        };
         Self {
             state_bytes: memory_bytes / 100 * 60,
             client_bytes: memory / 10,
@@ -161,9 +183,10 @@ impl Limits {
             call_bytes: (user_bytes / USER_CALLS_MAX).max(SHORT_BYTES_MAX),
             source_logins: handshakes / 2,
             native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 1_024)),
-            http: PortLimits::new(handshakes, scaled(1_024, 1_024)),
-            etcd: PortLimits::new(handshakes, scaled(2_048, 1_024)),
+            http: web(1_024),
+            etcd: web(2_048),
             etcd_window_bytes: scaled(MIB, 2_048) as u32,
+            etcd_streams: scaled(10_000, 1_024) as u32,
             read_turn_bytes: scaled(16 << 10, 1_024),
             devices: PortLimits {
                 // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
@@ -196,7 +219,19 @@ mod tests {
             let devices = limits.devices.sockets * DEVICE_BYTES + limits.device_queue_bytes;
             assert!(ports <= memory / 100 * 16 && devices <= memory / 100 * 9, "{limits:?}");
             let clients = limits.client_bytes + 2 * limits.reserve_bytes;
-            assert!(limits.state_bytes as usize + clients + ports + devices < memory, "{limits:?}");
+            let growth = [limits.http, limits.etcd]
+                .map(|it| it.handshake_growth_bytes + it.connection_growth_bytes);
+            let growth: usize = growth.iter().sum();
+            assert!(growth <= memory / 100 * 4, "{limits:?}");
+            // A connection may use all its streams, and remember twice as many that were reset.
+            assert!(
+                3 * limits.etcd_streams as usize * STREAM_GROWTH_BYTES
+                    < limits.etcd.connection_growth_bytes
+            );
+            assert!(
+                limits.state_bytes as usize + clients + ports + growth + devices < memory,
+                "{limits:?}"
+            );
 
             // One user leaves room for the others, with all of its three budgets full.
             assert!(3 * limits.user_bytes < limits.client_bytes, "{limits:?}");

@@ -8,8 +8,11 @@
 //! handshake would last long enough to finish. A handshake within the port's [grace](PortLimits::grace) is therefore
 //! evicted only if that makes the shares more even. Otherwise the new connection is closed.
 //!
-//! After its login, a connection counts against its user. Only another login can evict it: the user with the most
+//! After its login, a connection counts against its user. If there are too many, another login evicts one: the user with the most
 //! connections then loses the oldest idle one. A busy one is evicted only if that makes the shares more even.
+//!
+//! A port is also full if its handshakes, or its connections, have [grown](Slot::grow_to) too much. The owner with the most
+//! growth then loses its largest.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +30,9 @@ use super::budget::Budget;
 use super::limits::PortLimits;
 use super::owner::{Owner, Source};
 use crate::sync::Mutex;
+
+/// Growth is counted in whole steps, because each step visits all slots.
+const GROWTH_STEP_BYTES: usize = 16 << 10;
 
 /// The slots of one port. A new handshake takes logarithmic time, also when the port is full.
 #[derive(Debug)]
@@ -52,6 +58,7 @@ struct Occupant {
     requests: AtomicUsize,
     /// The responses that the client has not read, if the port counts them for each connection.
     unread: OnceLock<Arc<Budget>>,
+    growth_bytes: AtomicUsize,
     is_evicted: AtomicBool,
     task: AtomicWaker,
 }
@@ -60,6 +67,10 @@ impl Occupant {
     fn evict(&self) {
         self.is_evicted.store(true, Ordering::Release);
         self.task.wake();
+    }
+
+    fn growth_bytes(&self) -> usize {
+        self.growth_bytes.load(Ordering::Relaxed)
     }
 
     fn is_idle(&self) -> bool {
@@ -108,6 +119,7 @@ impl Table {
             accepted: now,
             requests: AtomicUsize::new(0),
             unread: OnceLock::new(),
+            growth_bytes: AtomicUsize::new(0),
             is_evicted: AtomicBool::new(false),
             task: AtomicWaker::new(),
         });
@@ -162,8 +174,17 @@ impl State {
             self.connections.evict(loser);
         }
         let occupant = self.handshakes.remove(id).expect("just checked");
+        let has_grown = occupant.growth_bytes() > 0;
         self.connections.insert(owner, id, occupant);
+        if has_grown {
+            self.limit_growth();
+        }
         Ok(LoginCount::First)
+    }
+
+    fn limit_growth(&mut self) {
+        self.handshakes.limit_growth(self.limits.handshake_growth_bytes);
+        self.connections.limit_growth(self.limits.connection_growth_bytes);
     }
 }
 
@@ -214,6 +235,20 @@ impl Slot {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.occupant.is_idle()
+    }
+
+    /// Returns the number of requests in flight.
+    #[must_use]
+    pub fn requests(&self) -> usize {
+        self.occupant.requests.load(Ordering::Relaxed)
+    }
+
+    /// Records the memory beyond its typical size that the connection keeps until it closes. This may evict it, or others.
+    pub fn grow_to(&self, bytes: usize) {
+        let bytes = bytes - bytes % GROWTH_STEP_BYTES;
+        if self.occupant.growth_bytes.fetch_max(bytes, Ordering::Relaxed) < bytes {
+            self.places.iter().for_each(|(table, _)| table.0.lock().limit_growth());
+        }
     }
 
     /// Makes the connection close.
@@ -305,6 +340,23 @@ impl SlotsByOwner {
         })
     }
 
+    fn limit_growth(&mut self, bytes_max: usize) {
+        while self.slots.values().map(|(_, it)| it.growth_bytes()).sum::<usize>() > bytes_max {
+            let growth = |id: &SlotId| self.occupant(*id).growth_bytes();
+            let share =
+                self.of_owner.values().max_by_key(|ids| ids.iter().map(growth).sum::<usize>());
+            let id = share
+                .into_iter()
+                .flatten()
+                .copied()
+                .max_by_key(growth)
+                .expect("the sum is not zero");
+            let why = "closed a connection: the connections of its port hold too much memory";
+            audit::refusal(&self.occupant(id).origin, &Principal::Unauthenticated, why);
+            self.evict(id);
+        }
+    }
+
     fn insert(&mut self, owner: Owner, id: SlotId, occupant: Arc<Occupant>) {
         self.change(owner.clone(), |ids| assert!(ids.insert(id)));
         self.slots.insert(id, (owner, occupant));
@@ -377,6 +429,29 @@ mod tests {
         assert_eq!(evicted(&taken), [1]);
         let _later = table.take(at("1::4"), now + GRACE).unwrap();
         assert_eq!(evicted(&taken), [1, 2]);
+    }
+
+    #[test]
+    fn the_owner_with_the_most_growth_loses_its_largest_connection() {
+        let bytes = 10 * GROWTH_STEP_BYTES;
+        let limits = PortLimits {
+            handshake_growth_bytes: bytes,
+            connection_growth_bytes: bytes,
+            ..PortLimits::new(9, 9)
+        };
+        let table = Arc::new(Table::new(limits));
+        let taken = ["bob", "eve", "eve", "eve"].map(|name| connect(&table, name).unwrap());
+        for (slot, steps) in taken.iter().zip([4, 2, 3, 1]) {
+            slot.grow_to(steps * GROWTH_STEP_BYTES);
+        }
+        let strangers = [2, 9].map(|steps| {
+            let slot = table.take(at("10.0.0.1"), Instant::now()).unwrap();
+            slot.grow_to(steps * GROWTH_STEP_BYTES);
+            slot
+        });
+        assert_eq!((evicted(&taken), evicted(&strangers)), (vec![], vec![1]));
+        strangers[0].log_in(&user("carol")).unwrap();
+        assert_eq!(evicted(&taken), [2]);
     }
 
     #[test]

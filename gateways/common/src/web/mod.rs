@@ -4,9 +4,11 @@
 //!
 //! * `output`: charges a response, and ends a stream whose client has stopped reading.
 //! * `socket`: does the same for a whole connection, and shares the thread between connections.
+//! * `frames`: counts what makes an HTTP/2 connection grow.
 
 mod output;
 mod socket;
+mod frames;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -21,12 +23,16 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use quorate_transport::admission::account::{Urgency, accounts};
-use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, REFUSAL_BYTES};
+use quorate_transport::admission::budget::Budget;
+use quorate_transport::admission::limits::{
+    GATEWAY_REQUEST_BYTES, REFUSAL_BYTES, STREAM_GROWTH_BYTES,
+};
 use quorate_transport::listen::port::Visitor;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use self::frames::Frames;
 use self::output::{Charge, Output, SLICE_BYTES, until_unread};
 use self::socket::{ReadTurn, Socket};
 use crate::logins::{Arrival, Logins};
@@ -64,6 +70,9 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// A connection is closed after between one and two times this long without a request.
     const IDLE_TIMEOUT: Option<Duration>;
+
+    /// The maximum number of requests in flight on one HTTP/2 connection.
+    fn streams_max() -> u32;
 
     fn configure(server: &mut auto::Builder<Executor>);
 
@@ -104,6 +113,7 @@ pub async fn serve<P: Protocol>(
     server.http1().writev(true);
     server
         .http2()
+        .max_concurrent_streams(P::streams_max())
         .max_send_buf_size(4 * SLICE_BYTES)
         .max_pending_accept_reset_streams(CANCELLED_MAX);
     P::configure(&mut server);
@@ -111,7 +121,9 @@ pub async fn serve<P: Protocol>(
     let abandoned = Arc::new(AtomicUsize::new(0));
     let (must_renew, late_requests) = (Notify::new(), AtomicUsize::new(0));
     let was_used = AtomicBool::new(false);
+    let served = Arc::new(AtomicUsize::new(0));
     let service = service_fn(|request: Request<Incoming>| {
+        served.fetch_add(1, Ordering::Relaxed);
         was_used.store(true, Ordering::Relaxed);
         if abandoned.load(Ordering::Relaxed) > ABANDONED_MAX {
             match late_requests.fetch_add(1, Ordering::Relaxed) {
@@ -143,7 +155,9 @@ pub async fn serve<P: Protocol>(
         async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge, abandoned)) }
     });
     let turn = ReadTurn::default();
-    let socket = TokioIo::new(Socket::new(socket, turn.clone()));
+    let on_headers =
+        report_growth::<P>(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
+    let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_headers)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
         let Some(idle_timeout) = P::IDLE_TIMEOUT else { return std::future::pending().await };
@@ -163,6 +177,26 @@ pub async fn serve<P: Protocol>(
     }
     serving.as_mut().graceful_shutdown();
     let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;
+}
+
+/// Returns a function that tells the port's table how much an HTTP/2 connection has grown.
+fn report_growth<P: Protocol>(
+    visitor: Arc<Visitor>,
+    refusals: Arc<Budget>,
+    served: Arc<AtomicUsize>,
+    abandoned: Arc<AtomicUsize>,
+) -> impl FnMut(&Frames, usize) {
+    let mut most_streams = 0;
+    move |frames, blocked| {
+        let unserved = frames.streams.saturating_sub(served.load(Ordering::Relaxed));
+        let running = visitor.slot.requests() + refusals.held() / REFUSAL_BYTES;
+        // The h2 crate remembers at most this many.
+        let reset = frames.recent_resets().min(2 * P::streams_max() as usize);
+        let ended = reset + blocked + abandoned.load(Ordering::Relaxed);
+        most_streams = most_streams.max(unserved + running + ended);
+        // A header block is in memory both encoded and decoded.
+        visitor.slot.grow_to(most_streams * STREAM_GROWTH_BYTES + 2 * frames.largest_block_bytes);
+    }
 }
 
 fn head_bytes(request: &Request<Incoming>) -> usize {

@@ -12,47 +12,15 @@ use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+use super::frames::Frames;
+
 /// A client whose output is backed up may open this many HTTP/2 streams, and another one for each `STREAM_BYTES` that it
 /// reads. The library queues an answer even for a stream that no account has seen, or that was cancelled.
 const BLOCKED_STREAMS_MAX: usize = 1_024;
 const STREAM_BYTES: usize = 256;
 
-/// Finds the HEADERS frames in the input of a connection.
-#[derive(Default)]
-struct Frames {
-    /// The part of the next frame's head that has arrived.
-    head: Vec<u8>,
-    /// The number of bytes before that head. `None` at the start of the connection.
-    rest: Option<usize>,
-}
-
-impl Frames {
-    const HEAD_BYTES: usize = 9;
-    const HEADERS: u8 = 1;
-    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-    fn count_headers(&mut self, mut input: &[u8]) -> usize {
-        let mut count = 0;
-        loop {
-            if let Some(rest) = &mut self.rest {
-                let skipped = input.len().min(*rest);
-                *rest -= skipped;
-                input = &input[skipped..];
-            }
-            let (part, later) = input.split_at(input.len().min(Self::HEAD_BYTES - self.head.len()));
-            self.head.extend_from_slice(part);
-            input = later;
-            let [a, b, c, kind, _, _, _, _, _] = self.head[..] else { return count };
-            count += usize::from(kind == Self::HEADERS);
-            self.rest = Some(match self.rest {
-                Some(_) => u32::from_be_bytes([0, a, b, c]) as usize,
-                // HTTP/1 has no frames.
-                None => Self::PREFACE.strip_prefix(&self.head[..]).map_or(usize::MAX, <[u8]>::len),
-            });
-            self.head.clear();
-        }
-    }
-}
+/// Is told the frames so far, and the number of streams whose answers may wait for the socket.
+type OnHeaders = Box<dyn FnMut(&Frames, usize) + Send>;
 
 /// The input that a connection may still read before the other tasks run.
 ///
@@ -77,18 +45,20 @@ pub(super) struct Socket<S> {
     /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
     frames: Frames,
+    on_headers: OnHeaders,
     /// The output that the client must read for the streams that it has opened while the socket was blocked.
     owed_bytes: usize,
     is_blocked: bool,
 }
 
 impl<S: Unpin> Socket<S> {
-    pub(super) fn new(inner: S, turn: ReadTurn) -> Self {
+    pub(super) fn new(inner: S, turn: ReadTurn, on_headers: OnHeaders) -> Self {
         Self {
             inner,
             turn,
             write_timeout: None,
             frames: Frames::default(),
+            on_headers,
             owed_bytes: 0,
             is_blocked: false,
         }
@@ -101,7 +71,21 @@ impl<S: Unpin> Socket<S> {
         }
     }
 
-    fn note_written(&mut self, written: usize) -> usize {
+    fn note_read(&mut self, bytes: &[u8]) {
+        let before = self.frames.streams;
+        if self.frames.note_read(bytes) {
+            (self.on_headers)(&self.frames, self.owed_bytes / STREAM_BYTES);
+            self.owed_bytes += (self.frames.streams - before) * STREAM_BYTES;
+        }
+    }
+
+    fn note_written(&mut self, slices: &[io::IoSlice<'_>], written: usize) -> usize {
+        let mut left = written;
+        for slice in slices {
+            let part = &slice[..left.min(slice.len())];
+            self.frames.note_written(part);
+            left -= part.len();
+        }
         self.owed_bytes = self.owed_bytes.saturating_sub(written);
         written
     }
@@ -147,8 +131,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
         let read = Pin::new(&mut self.inner).poll_read(cx, &mut part);
         let bytes = part.filled().len();
-        let streams = self.frames.count_headers(part.filled());
-        self.owed_bytes += streams * STREAM_BYTES;
+        self.note_read(part.filled());
         buffer.advance(bytes);
         self.turn.0.store(left - bytes, Ordering::Relaxed);
         read
@@ -162,7 +145,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.poll_output(cx, |inner, cx| inner.poll_write(cx, bytes))
-            .map_ok(|it| self.note_written(it))
+            .map_ok(|it| self.note_written(&[io::IoSlice::new(bytes)], it))
     }
 
     fn poll_write_vectored(
@@ -171,7 +154,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.poll_output(cx, |inner, cx| inner.poll_write_vectored(cx, slices))
-            .map_ok(|it| self.note_written(it))
+            .map_ok(|it| self.note_written(slices, it))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -198,15 +181,17 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
+    use crate::web::frames::{HEADERS, PREFACE, frame};
 
     #[tokio::test]
     async fn new_streams_wait_while_output_is_backed_up_but_bodies_do_not() {
-        let frame = |kind| [0, 0, 1, kind, 0, 0, 0, 0, 1, 1];
-        let start = [Frames::PREFACE, &frame(0).repeat(5_000)].concat();
-        let input = [&start[..], &frame(Frames::HEADERS).repeat(5_000)].concat();
+        let start = [PREFACE, &frame(0, 1, 1).repeat(5_000)].concat();
+        let mut input = start.clone();
+        input.extend((1..5_000).flat_map(|stream| frame(HEADERS, stream, 1)));
         let (mut client, output) = tokio::io::duplex(STREAM_BYTES);
         let turn = ReadTurn(Arc::new(usize::MAX.into()));
-        let mut socket = Socket::new(tokio::io::join(&input[..], output), turn);
+        let mut socket =
+            Socket::new(tokio::io::join(&input[..], output), turn, Box::new(|_, _| {}));
         let cx = &mut Context::from_waker(Waker::noop());
         let mut buffer = [0; STREAM_BYTES];
         for wanted in [start.len() + 10 * BLOCKED_STREAMS_MAX - 1, 10, 10] {
@@ -222,7 +207,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_reads_one_turn_of_input_however_often_it_polls() {
         let (input, turn) = (vec![7; 1 << 20], ReadTurn::default());
-        let mut socket = Socket::new(&input[..], turn.clone());
+        let mut socket = Socket::new(&input[..], turn.clone(), Box::new(|_, _| {}));
         let reading = std::pin::pin!(async {
             let mut buffer = vec![0; 1 << 20];
             for _ in 0..2 {

@@ -196,6 +196,27 @@ fn a_connection_that_cancels_every_response_unread_is_closed() {
 }
 
 #[test]
+fn connections_that_have_grown_too_much_are_closed() {
+    block_on(async {
+        let machine = Machine::plain().await;
+        let neighbour = Http2::with_window(&machine.etcd, FOE, 1_000).await.unwrap();
+        // After the preface and empty settings come requests with only a method, which no account ever sees.
+        let mut input = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        for stream in (1..2_000_u32).step_by(2) {
+            input.extend([&[0, 0, 1, 1, 4][..], &stream.to_be_bytes(), &[0x82]].concat());
+        }
+        let attack = async || {
+            let mut socket = tokio::net::TcpStream::connect(&machine.etcd).await.unwrap();
+            socket.write_all(&input).await.unwrap();
+            let _ = socket.read_to_end(&mut Vec::new()).await;
+        };
+        let first_closed = futures::future::select_all((0..50).map(|_| Box::pin(attack())));
+        timeout(UNREAD_TIMEOUT / 2, first_closed).await.expect("all are still open");
+        drop(neighbour.start(Ask::new("GET", "/version")).await.unwrap());
+    });
+}
+
+#[test]
 fn a_byte_after_a_large_message_does_not_keep_that_message_in_memory() {
     block_on(async {
         let machine = Machine::with_passwords().await;
