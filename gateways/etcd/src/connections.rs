@@ -31,6 +31,9 @@ impl Protocol for Port {
     /// Clients keep idle connections open on purpose. They are still closed when the port is full.
     const IDLE_TIMEOUT: Option<Duration> = None;
 
+    /// Old Go clients send an authority such as `#initially=[http://10.0.0.1:2379]`, for which hyper would reset their streams.
+    const REPLACES_AUTHORITY: bool = true;
+
     fn streams_max() -> u32 {
         limits().etcd_streams
     }

@@ -16,7 +16,6 @@
 //! * `body`, `operations`: the resource limits of a request.
 //! * `gateway`: the same calls in JSON.
 //! * `frame`, `status`: gRPC's message framing and status codes.
-//! * `authority`: a workaround for an invalid header that old clients send.
 //! * [`transfer`]: copies keys from a running etcd, or to one.
 
 mod convert;
@@ -41,7 +40,6 @@ mod operations;
 mod gateway;
 mod frame;
 mod status;
-mod authority;
 pub mod transfer;
 
 /// The messages, generated from `proto/` by `tests/generated.rs`. Public for tests only.
@@ -86,7 +84,6 @@ use quorate_transport::{KnownCluster, OwnNode, boxed};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use self::authority::WithoutAuthority;
 use self::caller::{EtcdCaller, Machine};
 use self::counts::Counts;
 use self::methods::Port;
@@ -148,7 +145,7 @@ pub async fn serve(
     let port = Arc::new(Port { gateway: gateway.clone(), hosts, metrics, scrapes, counts });
     let tls = tls.map(|tls| (tls, Audience::Programs));
     let serving = serve_each(listener, tls, limits().etcd, move |socket, visitor| {
-        web::serve(port.clone(), WithoutAuthority::new(HelloGuard::new(socket, *b"etcd")), visitor)
+        web::serve(port.clone(), HelloGuard::new(socket, *b"etcd"), visitor)
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { feed.run().await });

@@ -192,7 +192,7 @@ pub(crate) async fn answer(
 
 fn check_browser(request: &Request<Incoming>, hosts: &Hosts) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-    // Ignore the authority of an HTTP/2 request, because the `authority` module has replaced it. This is safe because
+    // Ignore the authority of an HTTP/2 request, because it has been replaced. This is safe because
     // browsers use HTTP/2 only with TLS, and no web page has this port as its origin.
     let authority = request.uri().authority().filter(|_| request.version() != Version::HTTP_2);
     let host = header(HOST).or(authority.map(Authority::as_str));

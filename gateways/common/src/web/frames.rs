@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD_BYTES: usize = 9;
+pub(super) const HEAD_BYTES: usize = 9;
 
 pub(super) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
-const CONTINUATION: u8 = 9;
+pub(super) const CONTINUATION: u8 = 9;
 
 /// The time for which the h2 crate remembers a stream that it has reset.
 const RESET_LASTS: Duration = Duration::from_secs(5);

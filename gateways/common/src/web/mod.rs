@@ -5,10 +5,13 @@
 //! * `output`: charges a response, and ends a stream whose client has stopped reading.
 //! * `socket`: does the same for a whole connection, and shares the thread between connections.
 //! * `frames`: counts what makes an HTTP/2 connection grow.
+//! * `filter` and `hpack`: rewrite the headers of HTTP/2 requests, so that they keep no buffers alive.
 
 mod output;
 mod socket;
 mod frames;
+mod filter;
+mod hpack;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -32,7 +35,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use self::filter::Filtered;
 use self::frames::Frames;
+use self::hpack::HeaderTable;
 use self::output::{Charge, Output, SLICE_BYTES, until_unread};
 use self::socket::{ReadTurn, Socket};
 use crate::logins::{Arrival, Logins};
@@ -70,6 +75,9 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// A connection is closed after between one and two times this long without a request.
     const IDLE_TIMEOUT: Option<Duration>;
+
+    /// Whether the `:authority` of each HTTP/2 request is replaced with `x`.
+    const REPLACES_AUTHORITY: bool = false;
 
     /// The maximum number of requests in flight on one HTTP/2 connection.
     fn streams_max() -> u32;
@@ -157,6 +165,7 @@ pub async fn serve<P: Protocol>(
     let turn = ReadTurn::default();
     let on_headers =
         report_growth::<P>(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
+    let socket = Filtered::new(socket, HeaderTable::new(P::REPLACES_AUTHORITY));
     let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_headers)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
