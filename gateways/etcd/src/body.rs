@@ -1,5 +1,6 @@
 //! Reads the messages in a request body, and accounts for their memory while they arrive.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -40,10 +41,9 @@ impl Frames {
     /// Returns the next message, or `None` at the end of the body.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.json.is_some() {
-            while self.read().await? {
-                if self.bytes.len() > self.message_bytes_max {
-                    return Err(errors::too_large());
-                }
+            while self.bytes.len() <= self.message_bytes_max && self.read().await? {}
+            if self.bytes.len() > self.message_bytes_max {
+                return Err(errors::too_large());
             }
         }
         if let Some(method) = self.json.take() {
@@ -79,6 +79,21 @@ impl Frames {
                 } else {
                     Err(bad_request(&"the request body ends in the middle of a message"))
                 };
+            }
+        }
+    }
+
+    /// Reads the body for as long as `waiting` takes. Each unread HTTP/2 frame would keep an uncharged buffer alive.
+    pub(crate) async fn read_during<T>(
+        &mut self,
+        mut waiting: Pin<&mut impl Future<Output = T>>,
+    ) -> Result<T, Status> {
+        let mut has_more = true;
+        loop {
+            tokio::select! {
+                biased;
+                outcome = &mut waiting => return Ok(outcome),
+                read = self.read(), if has_more => has_more = read?,
             }
         }
     }

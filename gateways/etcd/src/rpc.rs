@@ -1,7 +1,7 @@
 //! Handles gRPC and JSON gateway calls over HTTP. Both carry the same messages to the same methods.
 
 use std::future::ready;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ impl Call {
         Self { is_public: true, ..self }
     }
 
-    /// Authenticates the caller, and only then returns a reader for the body.
+    /// Authenticates the caller, and returns a reader for the body.
     async fn admit(self) -> Result<(Arc<EtcdCaller>, Frames), Status> {
         let Self { machine, arrival, body, encoding, .. } = self;
         if self.is_public {
@@ -107,20 +107,24 @@ impl Call {
                 frames,
             ));
         }
+        let mut frames =
+            Frames::new(body, encoding.json(), REQUEST_BYTES_MAX, arrival.ticket.clone());
         if !machine.has_leader() {
             if self.requires_leader {
                 return Err(errors::no_majority());
             }
-            machine.check_caught_up(TIMEOUT).await?;
+            frames.read_during(pin!(machine.check_caught_up(TIMEOUT))).await??;
         }
-        let caller = machine.logins.log_in(&arrival).await.map_err(errors::of_login);
+        let caller = frames
+            .read_during(pin!(machine.logins.log_in(&arrival)))
+            .await?
+            .map_err(errors::of_login);
         let ticket = arrival.ticket;
         if let Err(Status { denial: Some(denial), .. }) = &caller {
             let why = format_args!("denied: {}", denial.brief());
             audit::refusal(&ticket.visitor.origin, &Principal::Unauthenticated, why);
         }
-        let caller = EtcdCaller::new(caller?, machine, Some(ticket.clone()));
-        Ok((caller, Frames::new(body, encoding.json(), REQUEST_BYTES_MAX, ticket)))
+        Ok((EtcdCaller::new(caller?, machine, Some(ticket)), frames))
     }
 
     /// Handles a call with one request and one response.
