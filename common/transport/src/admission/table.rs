@@ -11,8 +11,8 @@
 //! After its login, a connection counts against its user. If there are too many, another login evicts one: the user with the most
 //! connections then loses the oldest idle one. A busy one is evicted only if that makes the shares more even.
 //!
-//! A port is also full if its handshakes, or its connections, have [grown](Slot::grow_to) too much. The owner with the most
-//! growth then loses its largest.
+//! A port is also full if its handshakes, or its connections, have [grown](Slot::grow_by) too much. The owner with the most
+//! growth then loses its largest, and an idle one first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +70,7 @@ impl Occupant {
     }
 
     fn growth_bytes(&self) -> usize {
-        self.growth_bytes.load(Ordering::Relaxed)
+        self.growth_bytes.load(Ordering::Relaxed) / GROWTH_STEP_BYTES * GROWTH_STEP_BYTES
     }
 
     fn is_idle(&self) -> bool {
@@ -243,10 +243,10 @@ impl Slot {
         self.occupant.requests.load(Ordering::Relaxed)
     }
 
-    /// Records the memory beyond its typical size that the connection keeps until it closes. This may evict it, or others.
-    pub fn grow_to(&self, bytes: usize) {
-        let bytes = bytes - bytes % GROWTH_STEP_BYTES;
-        if self.occupant.growth_bytes.fetch_max(bytes, Ordering::Relaxed) < bytes {
+    /// Adds to the memory beyond its typical size that the connection keeps until it closes. This may evict it, or others.
+    pub fn grow_by(&self, bytes: usize) {
+        let before = self.occupant.growth_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before % GROWTH_STEP_BYTES + bytes >= GROWTH_STEP_BYTES {
             self.places.iter().for_each(|(table, _)| table.0.lock().limit_growth());
         }
     }
@@ -345,12 +345,9 @@ impl SlotsByOwner {
             let growth = |id: &SlotId| self.occupant(*id).growth_bytes();
             let share =
                 self.of_owner.values().max_by_key(|ids| ids.iter().map(growth).sum::<usize>());
-            let id = share
-                .into_iter()
-                .flatten()
-                .copied()
-                .max_by_key(growth)
-                .expect("the sum is not zero");
+            let grown = share.into_iter().flatten().copied().filter(|id| growth(id) > 0);
+            let id = grown.max_by_key(|id| (self.occupant(*id).is_idle(), growth(id)));
+            let id = id.expect("the sum is not zero");
             let why = "closed a connection: the connections of its port hold too much memory";
             audit::refusal(&self.occupant(id).origin, &Principal::Unauthenticated, why);
             self.evict(id);
@@ -442,16 +439,19 @@ mod tests {
         let table = Arc::new(Table::new(limits));
         let taken = ["bob", "eve", "eve", "eve"].map(|name| connect(&table, name).unwrap());
         for (slot, steps) in taken.iter().zip([4, 2, 3, 1]) {
-            slot.grow_to(steps * GROWTH_STEP_BYTES);
+            slot.grow_by(steps * GROWTH_STEP_BYTES);
         }
         let strangers = [2, 9].map(|steps| {
             let slot = table.take(at("10.0.0.1"), Instant::now()).unwrap();
-            slot.grow_to(steps * GROWTH_STEP_BYTES);
+            slot.grow_by(steps * GROWTH_STEP_BYTES);
             slot
         });
         assert_eq!((evicted(&taken), evicted(&strangers)), (vec![], vec![1]));
         strangers[0].log_in(&user("carol")).unwrap();
         assert_eq!(evicted(&taken), [2]);
+        taken[1].begin_requests(1);
+        taken[1].grow_by(2 * GROWTH_STEP_BYTES);
+        assert_eq!(evicted(&taken), [2, 3]);
     }
 
     #[test]

@@ -22,6 +22,8 @@ const PRIORITY: u8 = 0x20;
 pub(super) struct Filtered<S> {
     socket: S,
     filter: Filter,
+    /// Is told how many bytes the filter holds.
+    report: Box<dyn FnMut(usize) + Send>,
 }
 
 #[derive(Default)]
@@ -37,8 +39,12 @@ struct Filter {
 }
 
 impl<S> Filtered<S> {
-    pub(super) fn new(socket: S, table: HeaderTable) -> Self {
-        Self { socket, filter: Filter { table, ..Filter::default() } }
+    pub(super) fn new(
+        socket: S,
+        table: HeaderTable,
+        report: impl FnMut(usize) + Send + 'static,
+    ) -> Self {
+        Self { socket, filter: Filter { table, ..Filter::default() }, report: Box::new(report) }
     }
 }
 
@@ -89,8 +95,6 @@ impl Filter {
             if is_last {
                 return self.put_block(head, payload);
             }
-        } else if payload.is_empty() && !is_last {
-            return None;
         }
         let (first, mut block) = self.unfinished.take().unwrap_or((head, Vec::new()));
         if !first.ends_with(&stream) || block.len() + payload.len() > BLOCK_BYTES_MAX {
@@ -130,18 +134,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Filtered<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { socket, filter } = self.get_mut();
+        let Self { socket, filter, report } = self.get_mut();
         let start = buffer.filled().len();
-        loop {
-            filter.process(buffer.remaining()).ok_or(io::ErrorKind::InvalidData)?;
-            if !filter.output.is_empty() {
-                break;
-            }
+        filter.process(buffer.remaining()).ok_or(io::ErrorKind::InvalidData)?;
+        if filter.output.is_empty() {
+            // An idle connection keeps no buffers.
+            filter.output = BytesMut::new();
             if filter.input.is_empty() {
-                // An idle connection keeps no buffers.
-                (filter.input, filter.output) = Default::default();
+                filter.input = BytesMut::new();
             }
-            ready!(Pin::new(&mut *socket).poll_read(cx, buffer))?;
+            let unfinished = filter.unfinished.as_ref().map_or(0, |(_, block)| block.capacity());
+            report(unfinished + filter.input.len() + filter.table.bytes);
+            ready!(Pin::new(socket).poll_read(cx, buffer))?;
             let read = &buffer.filled()[start..];
             if read.len() <= filter.passing {
                 filter.passing -= read.len();
@@ -150,6 +154,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Filtered<S> {
             filter.input.extend_from_slice(read);
             filter.output.reserve(2 * read.len());
             buffer.set_filled(start);
+            filter.process(buffer.remaining()).ok_or(io::ErrorKind::InvalidData)?;
+        }
+        if filter.output.is_empty() {
+            // Input without output does not use up the connection's turn, so let the other tasks run.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
         let count = filter.output.len().min(buffer.remaining());
         buffer.put_slice(&filter.output[..count]);
@@ -229,9 +239,7 @@ mod tests {
         let start = [PREFACE, &frame(HEADERS, END_STREAM, &full)].concat();
         let long = [&start[..], &frame(CONTINUATION, END_HEADERS, &full)].concat();
         assert_eq!(filtered(&long, 1_000).unwrap(), long);
-        for rest in
-            [frame(CONTINUATION, 0, &full).repeat(4), frame(CONTINUATION, 0, b""), frame(0, 0, b"")]
-        {
+        for rest in [frame(CONTINUATION, 0, &full).repeat(4), frame(0, 0, b"")] {
             assert_eq!(filtered(&[&start[..], &rest].concat(), 1_000), None);
         }
     }

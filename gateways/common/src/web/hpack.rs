@@ -38,7 +38,7 @@ enum Found<'a> {
 pub(super) struct HeaderTable {
     /// The newest is first. `None` stands for a header that the h2 crate stores.
     entries: VecDeque<Option<Box<Pseudo>>>,
-    bytes: usize,
+    pub(super) bytes: usize,
     replaces_authority: bool,
 }
 

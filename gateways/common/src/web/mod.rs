@@ -165,7 +165,11 @@ pub async fn serve<P: Protocol>(
     let turn = ReadTurn::default();
     let on_headers =
         report_growth::<P>(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
-    let socket = Filtered::new(socket, HeaderTable::new(P::REPLACES_AUTHORITY));
+    let socket = Filtered::new(
+        socket,
+        HeaderTable::new(P::REPLACES_AUTHORITY),
+        report_peak(visitor.clone()),
+    );
     let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_headers)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
@@ -195,7 +199,7 @@ fn report_growth<P: Protocol>(
     served: Arc<AtomicUsize>,
     abandoned: Arc<AtomicUsize>,
 ) -> impl FnMut(&Frames, usize) {
-    let mut most_streams = 0;
+    let (mut most_streams, mut report) = (0, report_peak(visitor.clone()));
     move |frames, blocked| {
         let unserved = frames.streams.saturating_sub(served.load(Ordering::Relaxed));
         let running = visitor.slot.requests() + refusals.held() / REFUSAL_BYTES;
@@ -204,7 +208,18 @@ fn report_growth<P: Protocol>(
         let ended = reset + blocked + abandoned.load(Ordering::Relaxed);
         most_streams = most_streams.max(unserved + running + ended);
         // A header block is in memory both encoded and decoded.
-        visitor.slot.grow_to(most_streams * STREAM_GROWTH_BYTES + 2 * frames.largest_block_bytes);
+        report(most_streams * STREAM_GROWTH_BYTES + 2 * frames.largest_block_bytes);
+    }
+}
+
+/// Returns a function that makes a connection grow by the largest size that it is called with.
+fn report_peak(visitor: Arc<Visitor>) -> impl FnMut(usize) {
+    let mut peak = 0;
+    move |bytes| {
+        if bytes > peak {
+            visitor.slot.grow_by(bytes - peak);
+            peak = bytes;
+        }
     }
 }
 
