@@ -169,7 +169,7 @@ impl Limits {
         let scaled =
             |full: usize, full_at_mib: usize| (full * (memory / MIB) / full_at_mib).min(full);
         let user_bytes = (memory / 40).min(64 * MIB);
-        let handshakes = scaled(512, 1_024);
+        let handshakes = scaled(512, 2_048);
         let web = |connections| PortLimits {
             handshake_growth_bytes: scaled(16 * MIB, 4_096),
             connection_growth_bytes: memory / 64,
@@ -204,7 +204,7 @@ mod tests {
 
     /// The typical memory use of a connection, of a handshake, and of a device, apart from their requests.
     const SOCKET_BYTES: usize = 32 << 10;
-    const HANDSHAKE_BYTES: usize = 16 << 10;
+    const HANDSHAKE_BYTES: usize = 32 << 10;
     const DEVICE_BYTES: usize = 6 << 10;
 
     #[test]
