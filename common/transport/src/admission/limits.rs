@@ -191,7 +191,8 @@ impl Limits {
             devices: PortLimits {
                 // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
                 grace: Duration::from_secs(5),
-                ..PortLimits::new(scaled(8_192, 4_096), scaled(32_768, 4_096))
+                // A hostile handshake holds 64 KiB in TLS's buffer, ten times as much as a device.
+                ..PortLimits::new(scaled(8_192, 16_384), scaled(32_768, 4_096))
             },
             device_queue_bytes: user_bytes,
         }
