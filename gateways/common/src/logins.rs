@@ -2,8 +2,7 @@
 //!
 //! A request with known credentials is charged to its user at once. Any other request is charged to its source address
 //! until the store has accepted the credentials. So a flood of failed logins through a proxy does not affect the
-//! proxy's other users. The cache only decides who is charged, and whether a body is read. The store checks each call
-//! again.
+//! proxy's other users. The cache grants no permission, because the store checks each call again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
