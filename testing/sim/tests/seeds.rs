@@ -64,6 +64,12 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(seen("setting changed") > 0, "{figures}");
 }
 
+/// Regression test: two of three members survive, but a view with five members then becomes active.
+#[test]
+fn a_recovery_that_becomes_necessary_after_a_refusal_succeeds() {
+    assert_eq!(run_one(Subject::Cluster, 179_889_725_411_262, false).1, None);
+}
+
 #[test]
 fn the_same_mqtt_seed_gives_the_same_trace() {
     for seed in [2, 9] {

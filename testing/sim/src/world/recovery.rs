@@ -40,7 +40,7 @@ pub(crate) enum Manner {
 
 pub(crate) struct Recovery {
     manner: Manner,
-    /// The number of applied entries when the command last said that it is not needed.
+    /// The number of applied entries when the command said that it is not needed, and no view was proposed.
     refused_at: Option<usize>,
     run: Option<Run>,
 }
@@ -215,7 +215,10 @@ impl World {
             Err(Obstacle::NotNeeded(_)) => {
                 self.figures.count("recovery not needed");
                 recovery.manner = Manner::Careful;
-                recovery.refused_at.get_or_insert(self.checks.applied.len());
+                // The lost nodes may already have accepted a proposed view, which then needs them.
+                if self.registry().is_some_and(|it| it.proposed.is_none()) {
+                    recovery.refused_at.get_or_insert(self.checks.applied.len());
+                }
             }
             Err(why @ (Obstacle::NotNamed(_) | Obstacle::ArchiveInUse(_))) => {
                 self.report_failure(format!("the recovery is refused: {why:?}"));
