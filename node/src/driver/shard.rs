@@ -205,7 +205,11 @@ impl Driver {
         if let Some((call, ..)) = self.shard.recovery_call.take_if(is_due) {
             let work =
                 self.store.as_ref().and_then(Store::recovery_work).ok_or(Refused::NotServing);
-            self.answer_recovery_task(call, work.map(|work| RecoveryReply::Work(Box::new(work))));
+            let reply = work.map(|mut work| {
+                work.status.stalls.unreachable.clone_from(&self.shard.unreachable);
+                RecoveryReply::Work(Box::new(work))
+            });
+            self.answer_recovery_task(call, reply);
         }
     }
 

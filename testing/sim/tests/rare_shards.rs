@@ -1,15 +1,21 @@
 //! Cases that random runs of the shard simulation rarely reach.
 
+use std::cell::RefCell;
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
+use quorate_client::Error;
 use quorate_client::shards::core::{Cut, Interrupted, Watcher, learn_map};
-use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
+use quorate_protocol::command::{Answer, Command, Range, ShardCommand, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClusterId, Revision, ShardId};
-use quorate_protocol::rpc::shard_recovery::{NextStep, ShardStatus};
+use quorate_protocol::ids::{ClusterId, Epoch, Revision, ShardId};
+use quorate_protocol::rpc::shard_recovery::{NextStep, RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::{Site, Tenure, TenureEnd};
-use quorate_protocol::time::Timestamp;
+use quorate_protocol::time::{Millis, Moment, Timestamp};
+use quorate_shards::recovery::core::{Host, run};
 use quorate_store::Store;
 
 fn apply(store: &mut Store, command: Command) {
@@ -112,4 +118,56 @@ fn a_shard_that_is_told_of_a_successor_sends_its_slices_there() {
 
     learn_map(&mut routes, &ShardStatus { id: ShardId(4), ..before }, false);
     assert_eq!(routes.cluster_of(ShardId(3)), Some(ClusterId(9)), "shard 4 was not told yet");
+}
+
+/// A node that only keeps its list of unreachable shards. Calls to other shards never end.
+#[derive(Default)]
+struct LoneNode {
+    unreachable: RefCell<Vec<ShardId>>,
+}
+
+impl Host for LoneNode {
+    async fn ask(&self, query: RecoveryQuery) -> Result<RecoveryReply, Error> {
+        if let RecoveryQuery::Unreachable(shards) = query {
+            self.unreachable.replace(shards);
+            return Ok(RecoveryReply::Done);
+        }
+        futures::pending!();
+        let mut work = first_shard().recovery_work().expect("the store is a shard");
+        work.status.stalls.unreachable.clone_from(&self.unreachable.borrow());
+        Ok(RecoveryReply::Work(Box::new(work)))
+    }
+
+    async fn send(&self, _: ShardId, _: ShardCommand) -> Result<Answer, Error> {
+        pending().await
+    }
+
+    async fn probe(&self, _: ShardId) -> Result<Option<ShardStatus>, Error> {
+        pending().await
+    }
+
+    async fn own_site(&self) -> Option<(Site, Epoch)> {
+        None
+    }
+
+    fn note_status(&self, _: &ShardStatus) {}
+
+    fn note_failure(&self, _: &'static str, _: &Error) {}
+
+    async fn sleep(&self, _: Millis) {}
+
+    fn now(&self) -> Moment {
+        Moment::default()
+    }
+}
+
+#[test]
+fn a_late_report_of_an_unreachable_shard_is_corrected() {
+    let node = LoneNode::default();
+    let mut task = pin!(run(&node));
+    let mut run_briefly = || (0..10).for_each(|_| assert!(task.as_mut().now_or_never().is_none()));
+    run_briefly();
+    node.unreachable.replace(vec![ShardId(2)]);
+    run_briefly();
+    assert_eq!(node.unreachable.take(), []);
 }

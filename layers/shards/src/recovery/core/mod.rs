@@ -89,7 +89,6 @@ enum JobResult {
     /// A shard has answered a probe, and has these versions of the map and of the users.
     Reached(ShardId, EntryId, Revision),
     Unreachable(ShardId),
-    Reported(BTreeSet<ShardId>),
 }
 
 #[derive(Default)]
@@ -103,8 +102,6 @@ struct Planner {
     synced: BTreeMap<ShardId, (EntryId, Revision, Moment)>,
     /// The shards whose last probe failed.
     unreachable: BTreeSet<ShardId>,
-    /// The value of `unreachable` that the node knows.
-    reported: Option<BTreeSet<ShardId>>,
     next_probe_at: Moment,
     probes: usize,
 }
@@ -157,7 +154,6 @@ impl Planner {
                 }
             }
             JobResult::Unreachable(shard) => drop(self.unreachable.insert(shard)),
-            JobResult::Reported(shards) => self.reported = Some(shards),
         }
     }
 
@@ -209,7 +205,8 @@ impl Planner {
                 false => begin(JobId::Probe(shard), &mut || Job::Probe(shard, own())),
             }
         }
-        if self.reported.as_ref() != Some(&self.unreachable) {
+        // Compare with what the node has, because a report may take effect although it has timed out.
+        if self.unreachable.iter().ne(&status.stalls.unreachable) {
             begin(JobId::ReportUnreachable, &mut || {
                 Job::ReportUnreachable(self.unreachable.clone())
             });
@@ -293,8 +290,8 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
             ("change the shard map", sent.map(|()| JobResult::Nothing))
         }
         Job::ReportUnreachable(shards) => {
-            let sent = host.ask(RecoveryQuery::Unreachable(shards.iter().copied().collect())).await;
-            ("report unreachable shards", sent.map(|_| JobResult::Reported(shards)))
+            let sent = host.ask(RecoveryQuery::Unreachable(Vec::from_iter(shards))).await;
+            ("report unreachable shards", sent.map(|_| JobResult::Nothing))
         }
     };
     match outcome {
