@@ -15,6 +15,7 @@
 
 mod revocations;
 pub(crate) mod record_stream;
+pub(crate) mod session;
 #[cfg(feature = "server")]
 pub(crate) mod socket;
 
@@ -44,6 +45,7 @@ use tokio_util::either::Either;
 use crate::sync::{Mutex, MutexGuard};
 use crate::tls::record_stream::RecordStream;
 use crate::tls::revocations::Revocations;
+use crate::tls::session::Session;
 use quorate_protocol::access::{Name, Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
 
@@ -70,13 +72,13 @@ pub const OURS_IS_REVOKED: &str = "this process's certificate is revoked, either
     or because its machine was removed; get a new one with `quorate certs issue`";
 
 /// A socket, with or without TLS.
-pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
+pub type Socket = Either<TcpStream, Box<Session>>;
 
 /// Drops the TLS session without closing it, and returns the connection below. No input or output may be pending.
 pub(crate) fn into_tcp(socket: Socket) -> TcpStream {
     match socket {
         Either::Left(tcp) => tcp,
-        Either::Right(tls) => match *tls {
+        Either::Right(tls) => match tls.stream {
             TlsStream::Client(tls) => tls.into_inner().0.tcp,
             TlsStream::Server(tls) => tls.into_inner().0.tcp,
         },
@@ -324,7 +326,7 @@ impl Tls {
         // Report a revoked peer as a temporary failure, because the operator may give that machine a new certificate.
         let peer = self.admit(socket, peer)?;
         let peer = peer.ok_or_else(|| io::Error::other("the peer's certificate is revoked"))?;
-        Ok((Either::Right(Box::new(TlsStream::Client(stream))), peer))
+        Ok((Either::Right(Session::new(stream)), peer))
     }
 
     /// Starts TLS on an accepted connection, and identifies the peer by its certificate. The principal is `None` if the
@@ -349,7 +351,7 @@ impl Tls {
         let mut stream = accepted.map_err(|(error, stream)| (error, stream.tcp))?;
         let (socket, peer) = stream.get_mut();
         match self.admit(socket, peer) {
-            Ok(peer) => Ok((Either::Right(Box::new(TlsStream::Server(stream))), peer)),
+            Ok(peer) => Ok((Either::Right(Session::new(stream)), peer)),
             Err(error) => Err((error, stream.into_inner().0.tcp)),
         }
     }
@@ -607,6 +609,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
             _ => return Some(format!("the peer refused the handshake: {error}")),
         },
         rustls::Error::InvalidMessage(_) => "the peer does not use TLS, or this is the wrong port",
+        rustls::Error::General(why) => why,
         error => return Some(error.to_string()),
     };
     Some(text.to_owned())

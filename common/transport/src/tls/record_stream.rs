@@ -1,22 +1,35 @@
 //! The socket below TLS.
+//!
+//! rustls keeps up to 64 KiB of an unfinished handshake message, even after the handshake, and has no setting for that. So
+//! this socket limits the input that produces no data.
 
 use std::io::{Error, ErrorKind, IoSlice, Result};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use quorate_protocol::access::Serial;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::rustls;
 
 use super::revocations::Revocations;
 use crate::sync::Mutex;
 
+/// The input that is allowed between two pieces of data: the largest record, and a few short messages of TLS itself.
+const RECORD_BYTES: usize = 20 << 10;
+
+/// The further input that is allowed before the first data, mostly for the peer's certificates.
+const HANDSHAKE_BYTES: usize = 12 << 10;
+
+/// The size of one read. The read that completes a record may add this much to the next one's allowance.
+const READ_BYTES: usize = 8 << 10;
+
 /// A TCP stream that writes a single TLS record with `send`. rustls always requests `writev`, which takes a slower path
 /// through the kernel's file layer.
 #[derive(Debug)]
-pub struct RecordStream {
+pub(crate) struct RecordStream {
     pub(crate) tcp: TcpStream,
     /// A second handle to the socket, used to close the connection when the peer's certificate is revoked.
     pub(crate) handle: Option<Arc<socket2::Socket>>,
@@ -24,11 +37,18 @@ pub struct RecordStream {
     pub(crate) expires: Option<SystemTime>,
     /// Reads and writes also fail once this serial is in this list.
     pub(super) revocable: Option<(Serial, Arc<Mutex<Revocations>>)>,
+    /// The input that may still be read before TLS has to produce data.
+    allowed_bytes: usize,
 }
 
 impl RecordStream {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, handle: None, expires: None, revocable: None }
+        let allowed_bytes = HANDSHAKE_BYTES + RECORD_BYTES;
+        Self { tcp, handle: None, expires: None, revocable: None, allowed_bytes }
+    }
+
+    pub(super) fn allow_next_record(&mut self) {
+        self.allowed_bytes = RECORD_BYTES;
     }
 
     fn check_certificate(&self) -> Result<()> {
@@ -51,12 +71,23 @@ impl RecordStream {
 
 impl AsyncRead for RecordStream {
     fn poll_read(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<Result<()>> {
         self.check_certificate()?;
-        self.tcp().poll_read(cx, to)
+        if self.allowed_bytes == 0 {
+            let why = "the peer's TLS messages are too long; use a shorter certificate chain";
+            let error = rustls::Error::General(why.to_owned());
+            return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, error)));
+        }
+        let room = to.remaining().min(READ_BYTES).min(self.allowed_bytes);
+        let mut part = ReadBuf::new(to.initialize_unfilled_to(room));
+        ready!(self.as_mut().tcp().poll_read(cx, &mut part))?;
+        let count = part.filled().len();
+        to.advance(count);
+        self.allowed_bytes -= count;
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -1,10 +1,11 @@
 //! Attacks by unauthenticated clients on the HTTP and etcd ports.
 
+use std::io::Write as _;
 use std::net::TcpStream;
 
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web::{self, Connection};
-use quorate_harness::rss_anon_bytes;
+use quorate_harness::{rss_anon_bytes, wait_until};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
@@ -161,5 +162,18 @@ fn who_came_while_access_control_was_off_gets_no_body_read_once_it_is_on() {
         connection
             .write("POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{");
         assert!(connection.response().1.contains("user name is empty"));
+    });
+}
+
+#[test]
+fn a_long_unfinished_tls_message_is_refused() {
+    block_on(async {
+        let machine = Machine::with_certificates().await;
+        // Three full records start a hello of 60 KiB.
+        let mut record = vec![22, 3, 3, 0x40, 0, 1, 0, 0xf0, 0];
+        record.resize(5 + (16 << 10), 0);
+        let mut socket = TcpStream::connect(&machine.node).unwrap();
+        socket.write_all(&record.repeat(3)).unwrap();
+        wait_until("the refusal is logged", || machine.log().contains("TLS messages are too long"));
     });
 }

@@ -13,12 +13,12 @@ use std::time::SystemTime;
 
 use quorate_protocol::access::{Name, Principal};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, CommonState, RootCertStore, ServerConfig};
-use tokio_rustls::{TlsAcceptor, TlsStream};
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
@@ -26,6 +26,7 @@ pub use self::authority::Issuer;
 use self::authority::{Authorities, identify_client, public_key};
 use crate::sync::Mutex;
 use crate::tls::record_stream::RecordStream;
+use crate::tls::session::Session;
 use crate::tls::socket::certificate_of;
 use crate::tls::{self, Audience, Socket, Tls, is_open_to_others, provider};
 
@@ -199,7 +200,7 @@ impl PortCertificate {
         let (socket, peer) = stream.get_mut();
         match self.identify(&loaded.authorities, socket, peer) {
             Ok((principal, issuer)) => {
-                let socket = Socket::Right(Box::new(TlsStream::Server(stream)));
+                let socket = Socket::Right(Session::new(stream));
                 Ok(Secured { socket, principal, issuer })
             }
             Err(why) => Err((stream.into_inner().0.tcp, Some(why))),
