@@ -161,9 +161,14 @@ pub(crate) async fn answer(
             let version = json!({ "etcdserver": machine.version, "etcdcluster": machine.version });
             json_response(StatusCode::OK, &version)
         }
-        "/metrics" => Box::pin(metrics(&port, arrival)).await,
-        path if health::is_probe(path) => {
-            Box::pin(health::probe(&port.gateway, request.uri())).await
+        path if path == "/metrics" || health::is_probe(path) => {
+            let uri = request.uri().clone();
+            // While the request waits, each unread frame of its body would keep an uncharged buffer alive.
+            drop(request);
+            match uri.path() {
+                "/metrics" => Box::pin(metrics(&port, arrival)).await,
+                _ => Box::pin(health::probe(&port.gateway, &uri)).await,
+            }
         }
         path => {
             let named = GATEWAY_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
