@@ -1,14 +1,14 @@
 //! The limits on what clients can make a process hold, for all ports.
 //!
-//! The limits scale with the memory of the machine or its container, so that their sum fits beside a full store:
+//! The limits scale with the memory of the machine or its container, so that a hostile user fits beside a full store:
 //!
 //! | use | share of the memory |
 //! | --- | --- |
-//! | the state | 60 % |
+//! | the state | 45 % up to 1 GiB, and 60 % of the rest |
 //! | requests and responses | 10 %, and a reserve of 1 % |
-//! | connections and handshakes, except those of devices | at most 16 % |
+//! | connections and handshakes, except those of devices | at most 17 % |
 //! | the growth of HTTP/2 connections | at most 4 % |
-//! | devices, and the messages that wait for them | at most 9 % |
+//! | devices, and the messages that wait for them | at most 14 % |
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -66,6 +66,9 @@ pub const REFUSAL_BYTES: usize = 2 << 10;
 
 /// The memory that an HTTP/2 connection keeps for each stream that it has ever had at one time.
 pub const STREAM_GROWTH_BYTES: usize = 512;
+
+/// The same for each unread frame of a request's body.
+pub const DATA_GROWTH_BYTES: usize = 256;
 
 /// The most unsent output that the kernel holds for one connection. Data in flight does not count.
 pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
@@ -173,16 +176,18 @@ impl Limits {
         let web = |connections| PortLimits {
             handshake_growth_bytes: scaled(16 * MIB, 4_096),
             connection_growth_bytes: memory / 64,
-            ..PortLimits::new(handshakes, scaled(connections, 1_024))
+            ..PortLimits::new(handshakes, scaled(connections, 4_096))
         };
+        // On a small machine, the program itself and its connections take a larger share.
+        let set_aside = (memory_bytes / 4).min(256 * MIB as u64);
         Self {
-            state_bytes: memory_bytes / 100 * 60,
+            state_bytes: (memory_bytes - set_aside) / 100 * 60,
             client_bytes: memory / 10,
             user_bytes,
             reserve_bytes: (memory / 200).max(2 * RESERVE_BYTES),
             call_bytes: (user_bytes / USER_CALLS_MAX).max(SHORT_BYTES_MAX),
             source_logins: handshakes / 2,
-            native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 1_024)),
+            native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 2_048)),
             http: web(1_024),
             etcd: web(2_048),
             etcd_window_bytes: scaled(MIB, 2_048) as u32,
@@ -191,8 +196,7 @@ impl Limits {
             devices: PortLimits {
                 // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
                 grace: Duration::from_secs(5),
-                // A hostile handshake holds 64 KiB in TLS's buffer, ten times as much as a device.
-                ..PortLimits::new(scaled(8_192, 16_384), scaled(32_768, 4_096))
+                ..PortLimits::new(scaled(8_192, 16_384), scaled(32_768, 16_384))
             },
             device_queue_bytes: user_bytes,
         }
@@ -203,22 +207,24 @@ impl Limits {
 mod tests {
     use super::*;
 
-    /// The typical memory use of a connection, of a handshake, and of a device, apart from their requests.
-    const SOCKET_BYTES: usize = 32 << 10;
-    const HANDSHAKE_BYTES: usize = 32 << 10;
-    const DEVICE_BYTES: usize = 6 << 10;
+    /// The memory that a hostile peer can hold, apart from its requests and its counted growth.
+    const WEB_BYTES: usize = 124 << 10;
+    const NATIVE_BYTES: usize = 64 << 10;
+    const HANDSHAKE_BYTES: usize = 48 << 10;
+    const DEVICE_BYTES: usize = 45 << 10;
 
     #[test]
     fn the_limits_fit_together_at_every_size() {
         for memory in [256, 300, 512, 1_024, 2_048, 3_000, 4_096, 65_536].map(|mib| mib * MIB) {
             let limits = Limits::for_memory(memory as u64);
             let of_port =
-                |it: PortLimits| it.connections * SOCKET_BYTES + it.handshakes * HANDSHAKE_BYTES;
+                |it: PortLimits, bytes| it.connections * bytes + it.handshakes * HANDSHAKE_BYTES;
             // A machine has a server and a node.
-            let ports = [limits.native, limits.native, limits.http, limits.etcd].map(of_port);
-            let ports: usize = ports.iter().sum();
+            let ports = 2 * of_port(limits.native, NATIVE_BYTES)
+                + of_port(limits.http, WEB_BYTES)
+                + of_port(limits.etcd, WEB_BYTES);
             let devices = limits.devices.sockets * DEVICE_BYTES + limits.device_queue_bytes;
-            assert!(ports <= memory / 100 * 16 && devices <= memory / 100 * 9, "{limits:?}");
+            assert!(ports <= memory / 100 * 17 && devices <= memory / 100 * 14, "{limits:?}");
             let clients = limits.client_bytes + 2 * limits.reserve_bytes;
             let growth = [limits.http, limits.etcd]
                 .map(|it| it.handshake_growth_bytes + it.connection_growth_bytes);

@@ -1,6 +1,6 @@
 //! Counts the frames that make an HTTP/2 connection grow.
 //!
-//! The h2 crate keeps a table of streams and buffers for headers, and never shrinks them. They outlive the requests that
+//! The h2 crate keeps tables of streams and frames, and buffers for headers, and never shrinks them. They outlive the requests that
 //! were charged, and also hold streams that never became a request. The crate does not tell their size, so it is estimated
 //! from the frames.
 
@@ -11,6 +11,7 @@ use tokio::time::Instant;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const HEAD_BYTES: usize = 9;
 
+const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 pub(super) const CONTINUATION: u8 = 9;
@@ -53,21 +54,26 @@ pub(super) struct Frames {
     /// The size of the last header block.
     block_bytes: usize,
     pub(super) largest_block_bytes: usize,
+    /// The number of DATA frames in this turn. They wait in the h2 crate until the tasks of their requests run.
+    pub(super) unread_data: usize,
     /// The numbers of streams that were reset in the previous period and in the current one.
     resets: [usize; 2],
     period_ends: Option<Instant>,
 }
 
 impl Frames {
-    /// Returns whether the input has any headers.
+    /// Returns whether the input has any frame of a request.
     pub(super) fn note_read(&mut self, mut bytes: &[u8]) -> bool {
-        let mut has_headers = false;
+        let mut has_requests = false;
         while self.is_http2 != Some(false)
             && let Some(head @ [_, _, _, kind, _, a, b, c, d]) = self.input.next(&mut bytes)
         {
             if self.is_http2.is_none() {
                 self.is_http2 = Some(PREFACE.starts_with(&head));
                 self.input.rest = PREFACE.len() - HEAD_BYTES;
+            } else if kind == DATA {
+                self.unread_data += 1;
+                has_requests = true;
             } else if matches!(kind, HEADERS | CONTINUATION) {
                 // The highest bit is reserved.
                 let stream = u32::from_be_bytes([a & 0x7f, b, c, d]);
@@ -76,11 +82,11 @@ impl Frames {
                 self.block_bytes =
                     self.input.rest + if kind == HEADERS { 0 } else { self.block_bytes };
                 self.largest_block_bytes = self.largest_block_bytes.max(self.block_bytes);
-                has_headers = true;
+                has_requests = true;
             }
         }
         self.forget_old_resets();
-        has_headers
+        has_requests
     }
 
     fn forget_old_resets(&mut self) {

@@ -28,7 +28,7 @@ use hyper_util::server::conn::auto;
 use quorate_transport::admission::account::{Urgency, accounts};
 use quorate_transport::admission::budget::Budget;
 use quorate_transport::admission::limits::{
-    GATEWAY_REQUEST_BYTES, REFUSAL_BYTES, STREAM_GROWTH_BYTES,
+    DATA_GROWTH_BYTES, GATEWAY_REQUEST_BYTES, REFUSAL_BYTES, STREAM_GROWTH_BYTES,
 };
 use quorate_transport::listen::port::Visitor;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -163,14 +163,14 @@ pub async fn serve<P: Protocol>(
         async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge, abandoned)) }
     });
     let turn = ReadTurn::default();
-    let on_headers =
+    let on_frames =
         report_growth::<P>(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
     let socket = Filtered::new(
         socket,
         HeaderTable::new(P::REPLACES_AUTHORITY),
         report_peak(visitor.clone()),
     );
-    let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_headers)));
+    let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_frames)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
         let Some(idle_timeout) = P::IDLE_TIMEOUT else { return std::future::pending().await };
@@ -199,7 +199,7 @@ fn report_growth<P: Protocol>(
     served: Arc<AtomicUsize>,
     abandoned: Arc<AtomicUsize>,
 ) -> impl FnMut(&Frames, usize) {
-    let (mut most_streams, mut report) = (0, report_peak(visitor.clone()));
+    let (mut most_streams, mut most_data, mut report) = (0, 0, report_peak(visitor.clone()));
     move |frames, blocked| {
         let unserved = frames.streams.saturating_sub(served.load(Ordering::Relaxed));
         let running = visitor.slot.requests() + refusals.held() / REFUSAL_BYTES;
@@ -207,8 +207,10 @@ fn report_growth<P: Protocol>(
         let reset = frames.recent_resets().min(2 * P::streams_max() as usize);
         let ended = reset + blocked + abandoned.load(Ordering::Relaxed);
         most_streams = most_streams.max(unserved + running + ended);
+        most_data = most_data.max(frames.unread_data);
+        let tables = most_streams * STREAM_GROWTH_BYTES + most_data * DATA_GROWTH_BYTES;
         // A header block is in memory both encoded and decoded.
-        report(most_streams * STREAM_GROWTH_BYTES + 2 * frames.largest_block_bytes);
+        report(tables + 2 * frames.largest_block_bytes);
     }
 }
 

@@ -20,7 +20,7 @@ const BLOCKED_STREAMS_MAX: usize = 1_024;
 const STREAM_BYTES: usize = 256;
 
 /// Is told the frames so far, and the number of streams whose answers may wait for the socket.
-type OnHeaders = Box<dyn FnMut(&Frames, usize) + Send>;
+type OnFrames = Box<dyn FnMut(&Frames, usize) + Send>;
 
 /// The input that a connection may still read before the other tasks run.
 ///
@@ -45,20 +45,20 @@ pub(super) struct Socket<S> {
     /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
     frames: Frames,
-    on_headers: OnHeaders,
+    on_frames: OnFrames,
     /// The output that the client must read for the streams that it has opened while the socket was blocked.
     owed_bytes: usize,
     is_blocked: bool,
 }
 
 impl<S: Unpin> Socket<S> {
-    pub(super) fn new(inner: S, turn: ReadTurn, on_headers: OnHeaders) -> Self {
+    pub(super) fn new(inner: S, turn: ReadTurn, on_frames: OnFrames) -> Self {
         Self {
             inner,
             turn,
             write_timeout: None,
             frames: Frames::default(),
-            on_headers,
+            on_frames,
             owed_bytes: 0,
             is_blocked: false,
         }
@@ -74,7 +74,7 @@ impl<S: Unpin> Socket<S> {
     fn note_read(&mut self, bytes: &[u8]) {
         let before = self.frames.streams;
         if self.frames.note_read(bytes) {
-            (self.on_headers)(&self.frames, self.owed_bytes / STREAM_BYTES);
+            (self.on_frames)(&self.frames, self.owed_bytes / STREAM_BYTES);
             self.owed_bytes += (self.frames.streams - before) * STREAM_BYTES;
         }
     }
@@ -127,6 +127,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         if left == 0 {
             cx.waker().wake_by_ref();
             return Poll::Pending;
+        }
+        if left == limits().read_turn_bytes {
+            self.frames.unread_data = 0;
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
         let read = Pin::new(&mut self.inner).poll_read(cx, &mut part);

@@ -195,22 +195,34 @@ fn a_connection_that_cancels_every_response_unread_is_closed() {
     });
 }
 
+/// Returns a request that has only a method, which no account ever sees.
+fn malformed_request(stream: u32) -> Vec<u8> {
+    [&[0, 0, 1, 1, 4][..], &stream.to_be_bytes(), &[0x82]].concat()
+}
+
 #[test]
-fn connections_that_have_grown_too_much_are_closed() {
+fn connections_with_too_many_streams_are_closed() {
+    assert_growth_is_limited(&Vec::from_iter((1..2_000).step_by(2).flat_map(malformed_request)));
+}
+
+#[test]
+fn connections_with_too_many_short_data_frames_are_closed() {
+    let head = b"\0\0\x0f\x01\x04\0\0\0\x01\x83\x86\x04\x0b/v3/kv/none";
+    assert_growth_is_limited(&[&head[..], &b"\0\0\x01\0\0\0\0\0\x01 ".repeat(1_500)].concat());
+}
+
+/// Sends these frames on many connections, and waits until one of them is closed.
+fn assert_growth_is_limited(frames: &[u8]) {
     block_on(async {
         let machine = Machine::plain().await;
         let neighbour = Http2::with_window(&machine.etcd, FOE, 1_000).await.unwrap();
-        // After the preface and empty settings come requests with only a method, which no account ever sees.
-        let mut input = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
-        for stream in (1..2_000_u32).step_by(2) {
-            input.extend([&[0, 0, 1, 1, 4][..], &stream.to_be_bytes(), &[0x82]].concat());
-        }
+        let input = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0", frames].concat();
         let attack = async || {
             let mut socket = tokio::net::TcpStream::connect(&machine.etcd).await.unwrap();
             socket.write_all(&input).await.unwrap();
             let _ = socket.read_to_end(&mut Vec::new()).await;
         };
-        let first_closed = futures::future::select_all((0..50).map(|_| Box::pin(attack())));
+        let first_closed = futures::future::select_all((0..100).map(|_| Box::pin(attack())));
         timeout(UNREAD_TIMEOUT / 2, first_closed).await.expect("all are still open");
         drop(neighbour.start(Ask::new("GET", "/version")).await.unwrap());
     });
