@@ -202,17 +202,20 @@ fn malformed_request(stream: u32) -> Vec<u8> {
 
 #[test]
 fn connections_with_too_many_streams_are_closed() {
-    assert_growth_is_limited(&Vec::from_iter((1..2_000).step_by(2).flat_map(malformed_request)));
+    assert_growth_is_limited(
+        50,
+        &Vec::from_iter((1..2_000).step_by(2).flat_map(malformed_request)),
+    );
 }
 
 #[test]
 fn connections_with_too_many_short_data_frames_are_closed() {
     let head = b"\0\0\x0f\x01\x04\0\0\0\x01\x83\x86\x04\x0b/v3/kv/none";
-    assert_growth_is_limited(&[&head[..], &b"\0\0\x01\0\0\0\0\0\x01 ".repeat(1_500)].concat());
+    assert_growth_is_limited(100, &[&head[..], &b"\0\0\x01\0\0\0\0\0\x01 ".repeat(1_500)].concat());
 }
 
 /// Sends these frames on many connections, and waits until one of them is closed.
-fn assert_growth_is_limited(frames: &[u8]) {
+fn assert_growth_is_limited(connections: usize, frames: &[u8]) {
     block_on(async {
         let machine = Machine::plain().await;
         let neighbour = Http2::with_window(&machine.etcd, FOE, 1_000).await.unwrap();
@@ -222,7 +225,8 @@ fn assert_growth_is_limited(frames: &[u8]) {
             socket.write_all(&input).await.unwrap();
             let _ = socket.read_to_end(&mut Vec::new()).await;
         };
-        let first_closed = futures::future::select_all((0..100).map(|_| Box::pin(attack())));
+        let first_closed =
+            futures::future::select_all((0..connections).map(|_| Box::pin(attack())));
         timeout(UNREAD_TIMEOUT / 2, first_closed).await.expect("all are still open");
         drop(neighbour.start(Ask::new("GET", "/version")).await.unwrap());
     });
