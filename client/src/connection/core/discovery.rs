@@ -74,6 +74,8 @@ pub(super) struct Discovery {
     asks_everyone: bool,
     /// The next round skips the target, unless the target's address was given.
     skips_target: bool,
+    /// Overrides `skips_target`, because a request relies on the next round to check every node.
+    checks_target: bool,
     may_begin_at: Moment,
     /// The timeout for querying one process. It adapts to the fastest response of each round. Until the first response,
     /// it doubles each time it expires.
@@ -116,6 +118,7 @@ impl Discovery {
             is_wanted: true,
             asks_everyone: false,
             skips_target: false,
+            checks_target: false,
             may_begin_at: Moment(0),
             ask_timeout: ASK_TIMEOUT_MIN,
         }
@@ -170,13 +173,15 @@ impl Discovery {
     pub(super) fn ask_everyone(&mut self) {
         self.is_wanted = true;
         self.asks_everyone = true;
+        self.checks_target = true;
     }
 
     /// Requests a round that skips the target, after a call to the target was slow. Querying a dead target would
     /// delay the end of the round.
     pub(super) fn ask_all_but_target(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         self.ask_again(now, effects);
-        self.ask_everyone();
+        self.is_wanted = true;
+        self.asks_everyone = true;
         self.skips_target = true;
     }
 
@@ -236,7 +241,8 @@ impl Discovery {
         // Also query all known nodes if no server was given. A node that is cut off from the others still responds,
         // with stale data, whereas a server detects that it is cut off.
         if self.asks_everyone || self.is_doubted || self.has_only_nodes() {
-            let skipped = self.target.as_ref().filter(|_| self.skips_target).map(|it| &it.address);
+            let skips_target = self.skips_target && !self.checks_target;
+            let skipped = self.target.as_ref().filter(|_| skips_target).map(|it| &it.address);
             asked.extend(self.nodes.values().filter(|address| Some(*address) != skipped).cloned());
         }
         for address in &asked {
@@ -247,6 +253,7 @@ impl Discovery {
         self.is_wanted = false;
         self.asks_everyone = false;
         self.skips_target = false;
+        self.checks_target = false;
         self.rounds_begun += 1;
         self.round = Some(DiscoveryRound {
             began: now,

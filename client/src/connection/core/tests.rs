@@ -301,6 +301,26 @@ fn the_round_for_a_slow_call_does_not_wait_for_the_same_node() {
     assert_eq!(shell.asked(), ["a:1", "b:2"]);
 }
 
+/// Behind a load balancer, a hung coordinator may be the relay to a healthy node. A watch that leaves that node can move
+/// to the coordinator itself, and relies on the round to notice.
+#[test]
+fn a_slow_call_does_not_hide_the_coordinator_from_a_call_that_leaves_a_silent_node() {
+    let (mut shell, delivery) = Shell::connected();
+    let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
+    shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });
+    let (watch, _) = shell.call().unwrap();
+    shell.begin(write(delivery));
+    shell.run_timer();
+    shell.step(Event::Stalled(watch));
+    // The write is still slow, and requests the next round too.
+    shell.run_timer();
+    let node = machine(1, &["a:2", "b:2"]);
+    shell.found("a:1", Ok(FindAnswer { is_node: false, ..node.clone() }));
+    shell.found("b:2", Ok(node));
+    shell.run_timer();
+    assert_eq!(shell.asked(), ["a:1", "a:2", "b:2"]);
+}
+
 #[test]
 fn a_new_coordinator_is_found_while_a_vanished_machine_keeps_the_round_open() {
     let (mut shell, delivery) = Shell::connected();
