@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
-use quorate_protocol::command::{MovedLease, Plan, Slice};
+use quorate_protocol::command::{Add, Attempt, Lifetime, MovedLease, Operation, Plan, Put, Slice};
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, Token};
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::epoch_index::EpochIndex;
-use quorate_protocol::ids::{ClientId, Index, RequestNumber, Revision, ShardId};
+use quorate_protocol::ids::{AttemptId, ClientId, Index, RequestNumber, Revision, ShardId};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 
@@ -90,6 +90,30 @@ fn a_transaction_over_the_size_limit_is_refused() {
         check_size(txn(), COMMAND_BYTES_MAX + 1),
         Err(invalid("the transaction writes more than 16 MiB; split it"))
     );
+}
+
+/// A snapshot encodes a missing TTL as zero, so a state with a TTL of zero could not be loaded again.
+#[test]
+fn no_command_can_give_a_key_a_ttl_of_zero() {
+    let put = Put { lifetime: Lifetime::Ttl(Millis(0)), ..Put::of("k".into(), "v".into()) };
+    let add = Add { key: "k".into(), amount: 1, ttl: Some(Millis(0)) };
+    let in_else_branch = Txn { otherwise: vec![Operation::Add(add.clone())], ..Txn::default() };
+    let attempt =
+        Attempt { id: AttemptId(1), deciding_shard: ShardId(1), start_index: EntryId::ZERO };
+    for operation in
+        [Operation::Put(put), Operation::Add(add), Operation::Txn(in_else_branch.into())]
+    {
+        let txn = || Txn::of([operation.clone()]);
+        for command in [
+            Command::Txn(txn()),
+            Command::Layer { txn: txn(), needs_room: false },
+            ShardCommand::Prepare { attempt, txn: txn() }.into(),
+            ShardCommand::Commit { attempt, txn: txn(), others: Vec::new() }.into(),
+        ] {
+            let refusal = invalid("a time to live must be at least 1 millisecond");
+            assert_eq!(check_size(command, 0), Err(refusal));
+        }
+    }
 }
 
 /// Encoding an entry that does not fit into a frame panics.
