@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto;
-use quorate_gateway::web::{Executor, Head, Protocol};
+use quorate_gateway::web::{Executor, Head, Protocol, Refusal};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::admission::account::Urgency;
 use quorate_transport::admission::limits::limits;
@@ -65,10 +65,14 @@ impl Protocol for Port {
         }
     }
 
-    fn refuse(&self, request: &Request<Incoming>) -> HttpResponse {
+    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> HttpResponse {
+        let error = match why {
+            Refusal::OverBudget => errors::too_many_requests(),
+            Refusal::SharedConnection => errors::shared_connection(),
+        };
         match methods::is_grpc(request) {
-            true => Encoding::Protobuf.error_response(&errors::too_many_requests()),
-            false => json_error_response(&errors::too_many_requests()),
+            true => Encoding::Protobuf.error_response(&error),
+            false => json_error_response(&error),
         }
     }
 

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::body::{Body as _, Incoming};
 use hyper::{Request, Version};
 use hyper_util::server::conn::auto;
-use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
+use quorate_gateway::web::{self, Executor, Head, Protocol, Refusal, ResponseFuture};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::Tls;
 use quorate_transport::admission::account::Urgency;
@@ -97,8 +97,12 @@ impl Protocol for Http {
         }
     }
 
-    fn refuse(&self, request: &Request<Incoming>) -> Response {
-        guard::finish(&self.gateway, request, Problem::over_budget().into_response())
+    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> Response {
+        let problem = match why {
+            Refusal::OverBudget => Problem::over_budget(),
+            Refusal::SharedConnection => Problem::shared_connection(),
+        };
+        guard::finish(&self.gateway, request, problem.into_response())
     }
 
     fn respond(

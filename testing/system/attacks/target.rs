@@ -22,7 +22,8 @@ pub(crate) enum Port {
     Mqtt,
     Ledger,
     Direct(Api),
-    /// Caddy speaks HTTP/2 on both sides, so that its clients share connections to the machine.
+    /// Caddy speaks HTTP/2 on both sides, so that its clients share connections to the machine. It omits the headers
+    /// that identify a proxy, because the machine would refuse its requests.
     Caddy(Api),
 }
 
@@ -204,7 +205,7 @@ fn start_caddy(machines: &[Machine], proxies: &[[String; 2]]) -> Daemon {
         for (front, back) in fronts.iter().zip([&machine.http, &machine.etcd]) {
             let (host, port) = front.split_once(':').unwrap();
             text += &format!(":{port} {{\n bind {host}\n reverse_proxy h2c://{back} {{\n");
-            text += " flush_interval -1\n }\n}\n";
+            text += " header_up -X-Forwarded-For\n header_up -Via\n flush_interval -1\n }\n}\n";
         }
     }
     let file = machines[0].path("Caddyfile");

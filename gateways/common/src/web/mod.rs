@@ -21,8 +21,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
+use hyper::header::{FORWARDED, HeaderName, VIA};
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, Version};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use quorate_transport::admission::account::{Urgency, accounts};
@@ -67,6 +68,17 @@ pub struct Head {
     pub extra_bytes: usize,
 }
 
+/// The reason why a request is refused before its protocol handles it.
+#[derive(Clone, Copy, Debug)]
+pub enum Refusal {
+    /// The request's account has no room for it.
+    OverBudget,
+    /// A proxy has forwarded the request over HTTP/2, and may send the requests of other clients on the same connection.
+    /// HTTP/2 defends itself by closing a whole connection, for example after one malformed header or many tiny frames.
+    /// So any client of the proxy could interrupt all the others.
+    SharedConnection,
+}
+
 pub type ResponseFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
 /// The protocol of one port.
@@ -88,8 +100,7 @@ pub trait Protocol: Send + Sync + 'static {
 
     fn describe(request: &Request<Incoming>) -> Head;
 
-    /// Returns the response to a request for which its account has no room.
-    fn refuse(&self, request: &Request<Incoming>) -> Response<Self::Body>;
+    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> Response<Self::Body>;
 
     fn respond(
         self: Arc<Self>,
@@ -140,25 +151,22 @@ pub async fn serve<P: Protocol>(
                 _ => {}
             }
         }
-        let Head { credentials, urgency, extra_bytes } = P::describe(&request);
-        let bytes = GATEWAY_REQUEST_BYTES + head_bytes(&request) + extra_bytes;
         let version = request.version();
-        let (charge, responding) =
-            match protocol.logins().admit(&visitor, credentials, (bytes, urgency)) {
-                Some(arrival) => (
-                    Charge::Request(arrival.ticket.clone()),
-                    protocol.clone().respond(request, arrival),
-                ),
-                None => {
-                    // The client keeps sending requests, but does not read their refusals.
-                    if refusals.held() > 0 && !refusals.has_room() {
-                        visitor.slot.evict();
-                    }
-                    let refusal: ResponseFuture<_> =
-                        Box::pin(std::future::ready(protocol.refuse(&request)));
-                    (Charge::Refusal(Arc::new(refusals.hold(REFUSAL_BYTES))), refusal)
+        let (charge, responding) = match admit(&*protocol, &visitor, &request) {
+            Ok(arrival) => (
+                Charge::Request(arrival.ticket.clone()),
+                protocol.clone().respond(request, arrival),
+            ),
+            Err(why) => {
+                // The client keeps sending requests, but does not read their refusals.
+                if refusals.held() > 0 && !refusals.has_room() {
+                    visitor.slot.evict();
                 }
-            };
+                let refusal: ResponseFuture<_> =
+                    Box::pin(std::future::ready(protocol.refuse(&request, why)));
+                (Charge::Refusal(Arc::new(refusals.hold(REFUSAL_BYTES))), refusal)
+            }
+        };
         let abandoned = abandoned.clone();
         async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge, abandoned)) }
     });
@@ -190,6 +198,26 @@ pub async fn serve<P: Protocol>(
     }
     serving.as_mut().graceful_shutdown();
     let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;
+}
+
+/// Charges a request to its account.
+fn admit<P: Protocol>(
+    protocol: &P,
+    visitor: &Arc<Visitor>,
+    request: &Request<Incoming>,
+) -> Result<Arrival, Refusal> {
+    if request.version() == Version::HTTP_2 && is_forwarded(request) {
+        return Err(Refusal::SharedConnection);
+    }
+    let Head { credentials, urgency, extra_bytes } = P::describe(request);
+    let bytes = GATEWAY_REQUEST_BYTES + head_bytes(request) + extra_bytes;
+    protocol.logins().admit(visitor, credentials, (bytes, urgency)).ok_or(Refusal::OverBudget)
+}
+
+fn is_forwarded(request: &Request<Incoming>) -> bool {
+    static PROXY_HEADERS: [HeaderName; 3] =
+        [FORWARDED, VIA, HeaderName::from_static("x-forwarded-for")];
+    request.headers().keys().any(|name| PROXY_HEADERS.contains(name))
 }
 
 /// Returns a function that tells the port's table how much an HTTP/2 connection has grown.
