@@ -55,6 +55,20 @@ impl<D> Inbox<D> {
         self.put(Input::Driver(input));
     }
 
+    /// Queues an input once the sockets of this thread have been served. The main loop does not yield while its inbox has
+    /// inputs, so work that continues itself with [`drive`](Self::drive) would keep the process from responding.
+    pub(super) fn drive_after_sockets(&self, input: D)
+    where
+        D: Send + 'static,
+    {
+        let inbox = self.clone();
+        tokio::spawn(async move {
+            // The runtime polls for I/O before it resumes a task that has yielded.
+            tokio::task::yield_now().await;
+            inbox.drive(input);
+        });
+    }
+
     /// Lets handshakes look up users in the state.
     pub(super) fn users(&self) -> Users
     where
@@ -84,5 +98,27 @@ impl<D> Drop for Sentinel<D> {
                 self.of
             ))));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_is_served_between_two_slices_of_work() {
+        let (mut peer, socket) = UnixStream::pair().unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let socket = tokio::net::UnixStream::from_std(socket).unwrap();
+        let serving = tokio::spawn(async move { socket.readable().await });
+        peer.write_all(b"append").unwrap();
+
+        let (inbox, mut inputs) = Inbox::new();
+        inbox.drive_after_sockets("the next slice");
+        inputs.recv().await.unwrap();
+        assert!(serving.is_finished());
     }
 }

@@ -458,7 +458,7 @@ impl Node {
             }
             Output::Identify(cluster, node) => self.shell.identify(cluster, node),
             Output::Peers(nodes) => self.follow_peers(&nodes),
-            Output::ApplyMore => self.shell.inbox.drive(driver::Input::ApplyMore),
+            Output::ApplyMore => self.shell.inbox.drive_after_sockets(driver::Input::ApplyMore),
             Output::Fail(why) => self.shell.fail(Error::Failed(why)),
             Output::Reopen(why) => self.shell.fail(Error::Reopen(why)),
         }

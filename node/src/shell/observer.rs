@@ -310,7 +310,7 @@ impl Observer {
             Output::CheckpointStep(number, step) => {
                 self.shell.checkpoint_thread.take((number, step));
             }
-            Output::ApplyMore => self.shell.inbox.drive(observer::Input::ApplyMore),
+            Output::ApplyMore => self.shell.inbox.drive_after_sockets(observer::Input::ApplyMore),
             Output::Fail(why) => self.shell.fail(Error::Failed(why)),
             Output::Reopen(why) => self.shell.fail(Error::Reopen(why)),
         }
