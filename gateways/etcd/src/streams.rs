@@ -34,7 +34,7 @@ impl<Req: Message + Default> Requests<Req> {
     /// Returns the requests, and the future that reads them. That future completes only with an error.
     ///
     /// Requests are read even while the method waits for its client. Unread, they would fill the window of their
-    /// connection, which other users may share through a proxy.
+    /// connection, which the client's other calls share.
     pub(crate) fn new(frames: Frames) -> (Self, impl Future<Output = Status> + use<Req>) {
         let (sender, queue) = mpsc::unbounded_channel();
         let queued_bytes = Arc::new(AtomicUsize::new(0));

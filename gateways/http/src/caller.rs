@@ -85,8 +85,8 @@ pub(crate) async fn admit(
     response
 }
 
-/// Reads a body for as long as `login` waits. HTTP/2 closes a connection with many unread frames, and a proxy's
-/// connection has other users. Returns the whole body, or `None` if there was no room for it.
+/// Reads a body for as long as `login` waits. HTTP/2 closes a connection with many unread frames, which would end the
+/// client's other requests. Returns the whole body, or `None` if there was no room for it.
 async fn read_during<T>(
     login: impl Future<Output = T>,
     mut body: Body,

@@ -1,7 +1,7 @@
 //! Reads the rest of an HTTP/2 body that trickles in after its request was refused.
 //!
-//! HTTP/2 counts the small frames that nobody reads, and closes the connection after a few thousand. A proxy's
-//! connection has other users.
+//! HTTP/2 counts the small frames that nobody reads, and closes the connection after a few thousand. That would end
+//! the client's other requests.
 
 use std::pin::Pin;
 use std::sync::Arc;

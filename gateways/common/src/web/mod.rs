@@ -1,6 +1,7 @@
 //! Serves one HTTP/1 or HTTP/2 connection, for the HTTP and etcd gateways.
 //!
-//! Every request is charged here, before its task starts, and every response is charged until it is written.
+//! Every request is charged here, before its task starts, and every response is charged until it is written. A request that
+//! a proxy has forwarded over HTTP/2 is [refused](Refusal::SharedConnection).
 //!
 //! * `output`: charges a response, and ends a stream whose client has stopped reading.
 //! * `socket`: does the same for a whole connection, and shares the thread between connections.
