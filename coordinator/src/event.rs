@@ -81,12 +81,21 @@ pub struct EntryApplied {
 pub enum Query {
     /// From a client: a read-only transaction.
     Read(Principal, Txn),
-    /// From a client: get the remaining time of a lease. `renew` first resets the lease to its full TTL.
-    KeepAlive { who: Principal, lease: LeaseId, key: Option<Key>, renew: bool },
+    /// From a client: get the remaining time of a lease.
+    KeepAlive(KeepAlive),
     /// From a node that serves reads itself: get the entry and fingerprint that a majority holds. Answered by
     /// [`Effect::Confirm`](super::effect::Effect::Confirm). If the sender can count towards a quorum, the query
     /// contains the sender's id and its promise at the time of sending.
     Confirm(Option<(NodeId, Promise)>),
+}
+
+/// A request for the remaining time of a lease. `renew` first resets the lease to its full TTL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeepAlive {
+    pub who: Principal,
+    pub lease: LeaseId,
+    pub key: Option<Key>,
+    pub renew: bool,
 }
 
 /// The data that the coordinator reads from its own replica.

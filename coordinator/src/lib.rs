@@ -488,6 +488,7 @@ impl Core {
         if !self.is_serving() {
             return;
         }
+        self.confirm_keepalives(step);
         self.repeat_rounds(step, &header);
         let history = self.history.compact(step.now, step.replica, &self.settings);
         for (lease, revoke) in self.leases.expired(step.now, step.replica.store) {

@@ -8,6 +8,9 @@
 //! A member that serves reads locally compares the coordinator's fingerprint with its own. If that member and the
 //! coordinator form a majority, as in a three-member view, the member's query needs no separate round.
 //!
+//! A keepalive needs only the second certainty, which any later append provides once `w(n)` members have acknowledged
+//! it. So a keepalive does not wait for members that are slow to apply an entry.
+//!
 //! A member whose fingerprint differs from the majority's has a corrupt state, and must replace it with a snapshot from
 //! the coordinator. If the coordinator differs from the majority, it resigns.
 
@@ -20,10 +23,10 @@ use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, Level, Re
 use quorate_protocol::rpc::replica::{Append, Confirmed, Holds, RoundReply, TransferOrder};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, View};
-use quorate_store::{Action, Shares};
+use quorate_store::{Action, Shares, Store};
 
 use super::effect::Effect;
-use super::event::{CallId, Query};
+use super::event::{CallId, KeepAlive, Query, Sequence};
 use super::leases::Leases;
 use super::streams::{Streams, TRANSFER_ORDER_INTERVAL, transfer_order};
 use super::takeover::RETRY_INTERVAL;
@@ -48,6 +51,8 @@ struct QueuedQuery {
     call: CallId,
     query: Query,
     deadline: Moment,
+    /// The first append that is sent after the request has arrived.
+    next_append: Sequence,
 }
 
 #[derive(Clone, Debug)]
@@ -137,19 +142,23 @@ impl Rounds {
         }
     }
 
+    /// Keeps only the requests for which `stays` returns true, whether or not their round has started.
+    fn retain(&mut self, mut stays: impl FnMut(&QueuedQuery) -> bool) {
+        self.waiting.retain(&mut stays);
+        for round in &mut self.running {
+            round.waiting.retain(&mut stays);
+        }
+    }
+
     /// Refuses the requests whose deadline has passed.
     pub(super) fn expire(&mut self, step: &mut StepContext<'_>) {
-        let mut refuse_late = |waiting: &QueuedQuery| {
+        self.retain(|waiting| {
             let keep = step.now < waiting.deadline;
             if !keep {
                 step.effects.push(refuse(waiting, Refused::NotServing));
             }
             keep
-        };
-        self.waiting.retain(&mut refuse_late);
-        for round in &mut self.running {
-            round.waiting.retain(&mut refuse_late);
-        }
+        });
         let is_young = |round: &Round| step.now < round.begun + ROUND_INTERVAL_MAX;
         self.running.retain(|round| !round.waiting.is_empty() || is_young(round));
     }
@@ -261,15 +270,7 @@ impl Round {
                         })
                     })
                 }
-                Query::KeepAlive { who, lease, key, renew } => {
-                    let action = if *renew { Action::UseLease(*lease) } else { Action::Inquire };
-                    store.authorize(who, action).map_err(Refused::Denied).map(|()| {
-                        if let Err(error) = store.owns_key(key.as_ref()) {
-                            return KvResponse::KeepAlive(KeepAliveReply::Failed(error));
-                        }
-                        KvResponse::KeepAlive(leases.keep_alive(now, *lease, *renew, store))
-                    })
-                }
+                Query::KeepAlive(request) => Ok(keep_alive(now, request, leases, store)),
                 Query::Confirm(_) => {
                     let agreement = agreement.clone();
                     let confirmed =
@@ -302,11 +303,24 @@ impl Round {
     }
 }
 
+/// Answers a keepalive that a majority has confirmed.
+fn keep_alive(now: Moment, request: &KeepAlive, leases: &mut Leases, store: &Store) -> KvResponse {
+    let KeepAlive { who, lease, key, renew } = request;
+    let action = if *renew { Action::UseLease(*lease) } else { Action::Inquire };
+    KvResponse::KeepAlive(if let Err(denied) = store.authorize(who, action) {
+        KeepAliveReply::Refused(Refused::Denied(denied))
+    } else if let Err(error) = store.owns_key(key.as_ref()) {
+        KeepAliveReply::Failed(error)
+    } else {
+        leases.keep_alive(now, *lease, *renew, store)
+    })
+}
+
 fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
     let call = waiting.call;
     let reply = match waiting.query {
         Query::Read(..) => KvResponse::Read(ReadReply::Refused(refused)),
-        Query::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
+        Query::KeepAlive(_) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
         Query::Confirm(_) => return Effect::Confirm { call, reply: Err(refused) },
     };
     Effect::Reply { call, reply }
@@ -434,6 +448,24 @@ impl Core {
         }
     }
 
+    /// Answers the keepalives that arrived before an append which a majority has acknowledged.
+    pub(super) fn confirm_keepalives(&mut self, step: &mut StepContext<'_>) {
+        let Self { rounds, streams, view, leases, .. } = self;
+        let Some(store) = step.replica.store.filter(|store| !store.is_damaged()) else { return };
+        if rounds.disagreement.is_some() {
+            return;
+        }
+        let followed = streams.followed_by_quorum(&view.members);
+        rounds.retain(|waiting| match &waiting.query {
+            Query::KeepAlive(request) if waiting.next_append <= followed => {
+                let reply = keep_alive(step.now, request, leases, store);
+                step.effects.push(Effect::Reply { call: waiting.call, reply });
+                false
+            }
+            _ => true,
+        });
+    }
+
     /// Returns whether the coordinator and `node` form a majority, and both follow the current view. `ours` is the
     /// local replica's promise, and `theirs` is the promise of `node`.
     fn is_majority_with(&self, (node, theirs): (NodeId, Promise), ours: Promise) -> bool {
@@ -452,7 +484,8 @@ impl Core {
         query: Query,
         deadline: Moment,
     ) {
-        let waiting = QueuedQuery { call, query, deadline };
+        let waiting =
+            QueuedQuery { call, query, deadline, next_append: self.streams.next_sequence };
         if matches!(self.phase, Phase::Idle) {
             step.effects.push(refuse(&waiting, Refused::NotCoordinator { hint: None }));
         } else if let Query::Confirm(Some(follower)) = waiting.query

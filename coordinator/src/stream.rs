@@ -38,6 +38,8 @@ pub(super) struct Stream {
     pub(super) mode: StreamMode,
     /// The last entry that the receiver durably acknowledged to this coordinator.
     pub(super) acked: EntryId,
+    /// The latest append that the receiver acknowledged.
+    pub(super) followed: Sequence,
     pub(super) in_flight: u32,
     pub(super) in_flight_max: u32,
     /// The sequence number of this stream's first append. Acknowledgements of earlier appends are ignored, because the
@@ -69,6 +71,7 @@ impl Stream {
         Self {
             mode: StreamMode::Probing { prev, asked: false },
             acked: EntryId::ZERO,
+            followed: Sequence(0),
             in_flight: 0,
             in_flight_max: APPENDS_IN_FLIGHT_MAX,
             opened_at,
@@ -206,6 +209,7 @@ impl Stream {
         }
         self.refused = None;
         self.last_ack = Some(now);
+        self.followed = self.followed.max(sequence);
         if !room && !self.restart_unless_superseded(sequence, next) {
             // The receiver's log is full. Probe again on a later tick to see whether it has space. The receiver still
             // responds to every append, so it does not appear to be stuck.

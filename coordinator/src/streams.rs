@@ -44,7 +44,7 @@ pub(super) struct Streams {
     pub(super) recent: Recent,
     /// The last ordered entry. Every stream continues until its receiver holds this entry.
     pub(super) tail: EntryId,
-    next_sequence: Sequence,
+    pub(super) next_sequence: Sequence,
 }
 
 impl Streams {
@@ -310,6 +310,18 @@ impl Streams {
         let last = header.committed;
         let append = Append { prev: last, round: Some(round), ..header.clone() };
         step.effects.push(Effect::Append { to: node, sequence, append, last });
+    }
+
+    /// A write quorum of `members` still followed this coordinator when the returned append was sent. Once the barrier is
+    /// committed, that append is of the current epoch. The local replica always counts, so the caller must check its promise.
+    pub(super) fn followed_by_quorum(&self, members: &Members) -> Sequence {
+        let of = |node| match self.peers.get(&node) {
+            _ if node == self.me => self.next_sequence,
+            stream => stream.map_or(Sequence(0), |stream| stream.followed),
+        };
+        let mut followed: Vec<Sequence> = members.iter().map(of).collect();
+        followed.sort_unstable_by(|a, b| b.cmp(a));
+        followed[members.write_quorum() - 1]
     }
 
     /// The last entry that a write quorum of `members` has acknowledged.

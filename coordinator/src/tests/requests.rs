@@ -11,7 +11,7 @@ use quorate_protocol::ids::{AttemptId, LeaseId, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::time::{Millis, Timestamp};
 
-use crate::event::Query;
+use crate::event::{KeepAlive, Query};
 
 pub(super) fn principal(word: &str) -> ScriptResult<Principal> {
     Ok(match word {
@@ -142,7 +142,8 @@ pub(super) fn query(name: &str, who: Principal, args: &mut Args<'_>) -> ScriptRe
             Query::Read(who, Txn::of(vec![Operation::Get(get); times]))
         }
         "keep" => {
-            Query::KeepAlive { who, key: None, renew: !args.flag("ask"), lease: args.take()? }
+            let renew = !args.flag("ask");
+            Query::KeepAlive(KeepAlive { who, key: None, renew, lease: args.take()? })
         }
         _ => {
             let node = args.key("by")?;

@@ -1,7 +1,7 @@
 //! Incoming calls.
 
 use quorate_coordinator::Core as Coordinator;
-use quorate_coordinator::event::Query;
+use quorate_coordinator::event::{KeepAlive, Query};
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::command::Range;
 use quorate_protocol::entry::decode_batch;
@@ -110,7 +110,7 @@ impl Driver {
             KvRequest::KeepAlive { lease, key, renew, .. } => match self.redirect() {
                 Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
                 None => {
-                    let query = Query::KeepAlive { who: author.who, lease, key, renew };
+                    let query = Query::KeepAlive(KeepAlive { who: author.who, lease, key, renew });
                     return self.query(call, query, deadline);
                 }
             },
