@@ -452,7 +452,9 @@ impl Core {
     pub(super) fn confirm_keepalives(&mut self, step: &mut StepContext<'_>) {
         let Self { rounds, streams, view, leases, .. } = self;
         let Some(store) = step.replica.store.filter(|store| !store.is_damaged()) else { return };
-        if rounds.disagreement.is_some() {
+        let is_disputed = |round: &Round| round.answers.values().any(|it| it.differs(round.ours));
+        if rounds.disagreement.is_some() || rounds.running.iter().any(is_disputed) {
+            // The local state may be the corrupt one, so only a round can confirm a keepalive.
             return;
         }
         let followed = streams.followed_by_quorum(&view.members);

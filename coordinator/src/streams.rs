@@ -227,7 +227,7 @@ impl Streams {
     }
 
     /// Sends an empty append to each member that has not responded to a read round for `interval`. A member that is
-    /// still applying a slow entry acknowledges the append immediately, and so is not evicted.
+    /// still applying a slow entry acknowledges the append immediately. So it is not evicted, and it confirms keepalives.
     fn ping_delayed(&mut self, step: &mut StepContext<'_>, interval: Millis, header: &Append) {
         let is_due = |stream: &Stream| {
             stream.delays_round(step.now, interval)
