@@ -172,7 +172,8 @@ fn empty_machines_wait_for_a_recovery_and_go_back_to_an_earlier_time() {
     let http = free_address();
     one.start(0, &["--http", &http]);
     wait_until("the log names the command", || one.fleet.log(0).contains("run `quorate recover`"));
-    assert_eq!(web::get(&http, "/healthz", "").0, 200);
+    // The server writes that line, possibly before the node has opened its files.
+    wait_until("it is healthy without a cluster", || web::get(&http, "/healthz", "").0 == 200);
     one.expect("write k v --timeout 1s", 5, "");
 
     one.expect(
