@@ -22,7 +22,9 @@ class Listener:
     def __init__(self, version, arguments):
         line_buffered = ["stdbuf", "-oL", *command("sub", version, f"-d -W 60 {arguments}")]
         self.process = subprocess.Popen(line_buffered, stdout=subprocess.PIPE, text=True)
-        assert any(line.startswith("Subscribed") for line in self.process.stdout), "it has not subscribed"
+        subscribed = next((line for line in self.process.stdout if line.startswith("Subscribed")), None)
+        assert subscribed, "it has not subscribed"
+        self.codes = subscribed.rpartition(": ")[2].strip()
 
     def lines(self):
         """Returns the subscriber's output until it exits, without the debug lines."""
@@ -68,6 +70,13 @@ def both_versions(version):
     sub(f"{session} -E")
     pub("-t mail -q 2 -l", "one\ntwo\n")
     expect(sub(f"{session} -C 2"), ["one", "two"])
+
+    # A shared subscription is refused, and the other one works.
+    listener = Listener(version, "-t $share/workers/jobs -t own -q 1 -C 1")
+    expect(listener.codes, "158, 1" if version == "5" else "128, 1")
+    pub("-t jobs -m never -q 1")
+    pub("-t own -m arrives -q 1")
+    expect(listener.lines(), ["arrives"])
 
     listener = Listener(version, "-t wills -C 1")
     dying = Listener(version, "-t nothing --will-topic wills --will-payload gone --will-qos 1")

@@ -29,7 +29,7 @@ class Device(mqtt.Client):
         clean_session = None if is_v5 else not session
         super().__init__(mqtt.CallbackAPIVersion.VERSION2, session, clean_session, None, protocol, transport)
         self.answers, self.messages = queue.Queue(), queue.Queue()
-        self.on_connect = lambda _client, _data, flags, reason, _properties: self.answers.put((flags, reason))
+        self.on_connect = lambda _client, _data, *answer: self.answers.put(answer)
         self.on_subscribe = lambda _client, _data, _id, reasons, _properties: self.answers.put(reasons)
         self.on_unsubscribe = self.on_subscribe
         self.on_message = lambda _client, _data, message: self.messages.put(message)
@@ -43,7 +43,7 @@ class Device(mqtt.Client):
             options["properties"].SessionExpiryInterval = 600
         self.connect(HOST, next(PORTS), **options)
         self.loop_start()
-        flags, reason = self.answers.get(timeout=TIMEOUT)
+        flags, reason, self.granted = self.answers.get(timeout=TIMEOUT)
         assert not reason.is_failure, reason
         self.is_resumed = flags.session_present
 
@@ -100,6 +100,19 @@ def callbacks(protocol, transport):
         device.leave()
 
 
+def shared_subscription(protocol, transport):
+    worker = Device(protocol, transport)
+    is_v5 = protocol == mqtt.MQTTv5
+    assert not is_v5 or worker.granted.SharedSubscriptionAvailable == 0
+    worker.subscribe([("$share/workers/jobs", 1), ("own", 1)])
+    codes = [reason.value for reason in worker.answers.get(timeout=TIMEOUT)]
+    assert codes == [0x9E if is_v5 else 0x80, 1], codes
+    worker.send("jobs", "never", 1)
+    worker.send("own", "arrives", 1)
+    worker.expect("own", b"arrives")
+    worker.leave()
+
+
 def helpers(protocol, transport):
     def at_next_machine():
         return {"hostname": HOST, "port": next(PORTS), "tls": TLS and dict(TLS), "protocol": protocol, "transport": transport}
@@ -134,6 +147,7 @@ logging.disable(logging.ERROR)
 for transport in ("tcp", "websockets"):
     for protocol in (mqtt.MQTTv311, mqtt.MQTTv5):
         callbacks(protocol, transport)
+        shared_subscription(protocol, transport)
         helpers(protocol, transport)
     request_and_response(transport)
 say(f"{paho.mqtt.__version__}: 3.1.1 and 5 over TCP and WebSocket{', with TLS' if TLS else ''}")

@@ -247,8 +247,7 @@ fn from_v3(packet: v3::Packet, is_bridge: bool) -> Option<Packet> {
             let with_options = |(filter, qos): (ByteString, QoS)| {
                 let options = v5::SubscriptionOptions {
                     qos,
-                    // MQTT 5 forbids this option on a shared subscription.
-                    no_local: is_bridge && !filter.starts_with("$share/"),
+                    no_local: is_bridge,
                     retain_as_published: is_bridge,
                     retain_handling: v5::RetainHandling::AtSubscribe,
                 };

@@ -1,6 +1,6 @@
 //! The broker's sessions, as shown to operators. They are read from the store, so no gateway has to be running.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use quorate_admin::json::to_json;
@@ -10,6 +10,7 @@ use quorate_client::router::{Listing, ReadOptions, Router};
 use quorate_protocol::access::Name;
 use quorate_protocol::exact;
 use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 use rmqtt_codec::types::QoS;
 use serde::Serialize;
@@ -43,11 +44,10 @@ pub struct Device {
     pub expiry_s: u32,
     /// `None` if the device is online, or if the session never expires.
     pub expires_at: Option<Timestamp>,
-    /// Each filter with its QoS. If the session ends with its connection, only its shared subscriptions are
-    /// listed, because only its gateway knows the others.
+    /// Each filter with its QoS. Empty if the session ends with its connection, because only its gateway then knows
+    /// the filters.
     pub subscriptions: Vec<(String, u8)>,
-    /// The number of messages that the device has not acknowledged, according to its stored progress, and of those that
-    /// wait for any member of its groups.
+    /// The number of messages that the device has not acknowledged, according to its stored progress.
     pub waiting_messages: usize,
     /// The total payload size of the unacknowledged messages.
     pub waiting_bytes: usize,
@@ -78,6 +78,25 @@ pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Optio
     Ok(trusted.and_then(|item| exact::decode(item.value.as_bytes())))
 }
 
+/// Returns a warning if these keys of the broker include shared subscriptions of an earlier release. A gateway deletes
+/// those when it starts.
+pub fn shared_subscriptions_warning(keys: impl Iterator<Item = Key>) -> Option<String> {
+    const NAMED_MAX: usize = 10;
+    let filters: BTreeSet<_> =
+        keys.filter_map(|key| records::shared_filter_of(&key).map(str::to_owned)).collect();
+    let mut names: Vec<_> = filters.iter().take(NAMED_MAX).cloned().collect();
+    if filters.len() > NAMED_MAX {
+        names.push(format!("and {} more", filters.len() - NAMED_MAX));
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "This release has no shared MQTT subscriptions. These are dropped, with the messages that wait for \
+             them: {}. Let their workers subscribe to ordinary filters.",
+            names.join(", ")
+        )
+    })
+}
+
 impl Devices {
     /// Reads all keys of the broker, including the message log. Requires an administrator's permissions.
     ///
@@ -92,9 +111,8 @@ impl Devices {
     #[must_use]
     pub fn of(mirror: &Mirror) -> Self {
         let (log_messages, log_bytes) = mirror.log_size();
-        let backlogs = mirror.backlogs();
         let sessions =
-            mirror.sessions().map(|(id, session)| Device::of(mirror, id, session, &backlogs));
+            mirror.sessions().map(|(id, session)| Device::of(mirror, id, session));
         Self { sessions: sessions.collect(), head: mirror.head().copied(), log_messages, log_bytes }
     }
 
@@ -141,23 +159,12 @@ impl Device {
         mirror: &Mirror,
         id: &SessionId,
         session: &MqttSession,
-        backlogs: &BTreeMap<&str, (usize, usize)>,
     ) -> Self {
         let online = session.online.as_ref();
         let record = session.stored.as_ref().map(|stored| &stored.record);
         let ended =
             record.and_then(|it| if let End::At(time) = it.end { Some(time) } else { None });
-        let mut waiting_messages = 0;
-        let mut waiting_bytes = 0;
-        for message in mirror.waiting_for(id) {
-            waiting_messages += 1;
-            waiting_bytes += message.content.payload.len();
-        }
-        for (count, bytes) in session.subscriptions.iter().filter_map(|(it, _)| backlogs.get(&**it))
-        {
-            waiting_messages += count;
-            waiting_bytes += bytes;
-        }
+        let waiting = mirror.waiting_for(id);
         let has_qos = session.subscriptions.iter().any(|(_, it)| it.qos != QoS::AtMostOnce);
         let uses_log = has_qos && session.progress.is_some();
         let is_behind_cut = mirror.head().is_some_and(|head| session.position() < head.cut_through);
@@ -170,8 +177,8 @@ impl Device {
             expiry_s: record.map_or(0, |it| it.expiry_s),
             expires_at: record.filter(|_| online.is_none()).and_then(SessionRecord::expires_at),
             subscriptions: subscriptions.map(|(it, to)| (it.to_string(), to.qos.value())).collect(),
-            waiting_messages,
-            waiting_bytes,
+            waiting_messages: waiting.len(),
+            waiting_bytes: waiting.iter().map(|it| it.content.payload.len()).sum(),
             lost_at: session.lost.as_ref().map(|lost| lost.time),
             may_have_lost: session.has_lost() || (uses_log && is_behind_cut),
         }

@@ -15,7 +15,7 @@
 //! * `shell`: sockets, logins, the lease, and calls to the store.
 //! * `layer`: plugs the broker into a machine, with its metrics, its dashboard section and `quorate device`.
 //!
-//! Enhanced authentication and outgoing bridges are deliberately not supported.
+//! Shared subscriptions, enhanced authentication and outgoing bridges are deliberately not supported.
 
 pub mod core;
 pub mod codec;

@@ -3,6 +3,8 @@
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::table;
+use quorate_mqtt::core::records;
+use quorate_mqtt::devices::shared_subscriptions_warning;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::units::counted;
 use quorate_server::recovery::{Findings, Obstacle, Source};
@@ -147,6 +149,7 @@ pub(super) fn describe(
             unread.join(", ")
         ));
     }
+    lines.extend(shared_subscriptions_warning(store.items(&records::all_keys()).map(|it| it.key)));
     let founders: Vec<_> = machines.founders().map(|it| it.address.as_str()).collect();
     let nodes = machines.founders().filter(|it| it.survey.node.is_some()).count();
     lines.push(format!(

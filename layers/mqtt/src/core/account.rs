@@ -80,8 +80,6 @@ pub(crate) struct Offer {
 #[derive(Debug)]
 pub(crate) enum OfferKind {
     Message(Arc<Charged>),
-    /// A message of QoS 0 for this connection, as a member of this group.
-    Shared(Arc<Charged>, ConnectionId, Arc<str>),
     /// The number and the topic of a message that has entered the log.
     Logged(u64, Arc<str>),
 }
@@ -103,8 +101,6 @@ pub(crate) struct Charge([Held; 2]);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reservation {
     pub(crate) usage: Usage,
-    /// The number of new groups of shared subscriptions.
-    pub(crate) groups: usize,
     /// The size of messages and subscriptions, increased in proportion to the work that they cause.
     pub(crate) weight: usize,
 }
@@ -171,13 +167,11 @@ impl Account {
 
     pub(crate) fn reserve(&mut self, reservation: Reservation) {
         self.reserved.usage += reservation.usage;
-        self.reserved.groups += reservation.groups;
         self.reserved.weight += reservation.weight;
     }
 
     pub(crate) fn release(&mut self, reservation: Reservation) {
         self.reserved.usage -= reservation.usage;
-        self.reserved.groups -= reservation.groups;
         self.reserved.weight -= reservation.weight;
     }
 
@@ -278,7 +272,7 @@ impl Offer {
     /// Returns the message, unless it is in the log.
     pub(crate) fn message(&self) -> Option<&Message> {
         match &self.kind {
-            OfferKind::Message(it) | OfferKind::Shared(it, ..) => Some(&it.message),
+            OfferKind::Message(it) => Some(&it.message),
             OfferKind::Logged(..) => None,
         }
     }

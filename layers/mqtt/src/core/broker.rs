@@ -10,21 +10,18 @@ use quorate_protocol::command::{KeyChange, Range, Txn};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::rpc::kv::PRINCIPALS_MAX;
 use quorate_protocol::time::Moment;
-use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::DisconnectReasonCode;
 
 use super::account::{Account, AccountId, Accounts, Offer, OfferKind, Task};
-use super::assigner;
 use super::connection::{Connection, Entry, refusal};
 use super::counts::{Counts, Gauges};
 use super::filter_index::Tally;
 use super::io::{
     Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, Reply, Request, Requester,
 };
-use super::message::Message;
 use super::mirror::{Mirror, Update};
 use super::readers::Readers;
-use super::records::{self, Assignment, SessionId, SessionPart};
+use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
 use super::shared::{Shared, before};
 use super::shedder::Shedder;
@@ -74,12 +71,6 @@ impl Broker {
         limits: Limits,
         counts: Counts,
     ) -> Self {
-        let mut readers = Readers::default();
-        for (id, _) in
-            mirror.sessions().filter(|(_, it)| it.subscriptions.shared_filters().len() > 0)
-        {
-            readers.follow(id);
-        }
         let shared = Shared {
             node,
             lease,
@@ -87,7 +78,7 @@ impl Broker {
             limits,
             work: Work::default(),
             mirror,
-            readers,
+            readers: Readers::default(),
             accounts: Accounts::default(),
             inboxes: BTreeSet::new(),
             awaiting_permissions: BTreeSet::new(),
@@ -279,8 +270,7 @@ impl Broker {
 
     fn note_access_change(&mut self, revision: Revision) {
         if revision > self.shared.readers.access_changed {
-            self.shared.readers.invalidate(revision);
-            self.router.access_changed(&self.shared.mirror);
+            self.shared.readers.access_changed = revision;
             let open =
                 self.connections.iter().filter(|(_, entry)| entry.connection.needs_permissions());
             self.shared.awaiting_permissions.extend(open.map(|(id, _)| *id));
@@ -320,9 +310,6 @@ impl Broker {
                     let charged = shared.accounts.of(&account).charge(&message, now);
                     shared.push_offer(&account, revision, OfferKind::Message(charged.into()));
                 }
-                if message.content.meta.qos == QoS::AtMostOnce {
-                    self.distribute_to_groups(&message);
-                }
             }
             Update::Logged(number, message) => {
                 // Copy the topic, so that an offer does not keep a deleted message in memory.
@@ -333,12 +320,6 @@ impl Broker {
                     shared.push_offer(&account, revision, OfferKind::Logged(number, topic));
                 }
             }
-            Update::Membership(member, _) => shared.readers.follow(&member),
-            Update::Assigned(Assignment { member: Some(member), .. }) => {
-                if let Some(owner) = self.owners.get(&member) {
-                    self.wake(owner.current);
-                }
-            }
             Update::Session(session) => {
                 if let Some(owner) = self.owners.get(&session) {
                     self.with(owner.current, Connection::check_generation);
@@ -346,24 +327,6 @@ impl Broker {
                 self.remove_orphan(&session);
             }
             _ => {}
-        }
-    }
-
-    /// Offers a message of QoS 0 to the chosen member of each group, if that member is connected to this gateway.
-    fn distribute_to_groups(&mut self, message: &Arc<Message>) {
-        let shared = &mut self.shared;
-        for group in shared.mirror.groups.index.find(&message.content.topic, &shared.work) {
-            let member = assigner::pick_online(message, &group, shared);
-            let online = member.and_then(|it| shared.mirror.session(&it)?.online.as_ref());
-            let local = online.filter(|online| online.lease == shared.lease);
-            let id = local.map(|online| ConnectionId(online.record.connection));
-            let Some((id, entry)) = id.and_then(|id| self.connections.get_key_value(&id)) else {
-                continue;
-            };
-            let account = entry.connection.account();
-            let charged = shared.accounts.of(account).charge(message, shared.clock.now);
-            let offer = OfferKind::Shared(charged.into(), *id, group);
-            shared.push_offer(account, message.place.revision, offer);
         }
     }
 
@@ -402,7 +365,6 @@ impl Broker {
                         account.subscribers.find(&it.message.content.topic, work)
                     }
                     OfferKind::Logged(_, topic) => account.subscribers.find(topic, work),
-                    OfferKind::Shared(_, connection, _) => vec![*connection],
                 };
                 work.spend((2 + recipients.len() as u64) * LOOKUP_NS);
                 for recipient in recipients {
@@ -411,10 +373,7 @@ impl Broker {
                         continue;
                     };
                     match &kind {
-                        OfferKind::Message(it) => connection.offer(it.clone(), None, work),
-                        OfferKind::Shared(it, _, group) => {
-                            connection.offer(it.clone(), Some(group.clone()), work);
-                        }
+                        OfferKind::Message(it) => connection.offer(it.clone(), work),
                         OfferKind::Logged(number, _) => connection.offer_logged(*number),
                     }
                     account.tasks.push(&Task::Advance(recipient));
@@ -472,7 +431,7 @@ impl Broker {
             }
             Requester::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
             Requester::Orphan(_) => {}
-            Requester::Router => self.router.routed(&outcome, &mut self.shared),
+            Requester::Router => self.router.routed(&outcome),
             Requester::Offline { session, revision, will_weight } => {
                 self.router.settled((session, revision, will_weight), outcome, &mut self.shared);
             }

@@ -38,12 +38,10 @@ pub enum Dropped {
     /// The subscriber was too slow. This applies only to messages that are delivered directly from the feed, not
     /// through the log.
     Slow,
-    /// A shared subscription has lost its last member, or none of its members may read the message.
-    NoMember,
 }
 
 impl Dropped {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 8] = [
         Self::Denied,
         Self::Invalid,
         Self::Full,
@@ -52,7 +50,6 @@ impl Dropped {
         Self::Expired,
         Self::TooLarge,
         Self::Slow,
-        Self::NoMember,
     ];
 
     /// The label in metrics.
@@ -67,7 +64,6 @@ impl Dropped {
             Self::Expired => "expired",
             Self::TooLarge => "too_large",
             Self::Slow => "slow",
-            Self::NoMember => "no_member",
         }
     }
 }

@@ -21,9 +21,9 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Timestamp;
 
 use super::message::Message;
+use super::mirror::Mirror;
 use super::readers::Verdict;
-use super::recipients::{Recipient, filters_of, next_recipient};
-use super::records::{GroupPosition, SessionId};
+use super::records::SessionId;
 use super::shared::Shared;
 use super::topic;
 use super::work::{ITEM_NS, LOOKUP_NS};
@@ -80,7 +80,7 @@ enum Stage {
     /// Find the owners that lose the chosen messages after this number.
     FindOwners(u64),
     /// Find the sessions that lose messages, filter by filter. Holds the last examined session.
-    FindSessions(Option<Recipient>),
+    FindSessions(Option<SessionId>),
     Done,
 }
 
@@ -99,7 +99,7 @@ struct FilterNeeds {
     /// The needs, by the index of their owner.
     needs: BTreeMap<usize, Need>,
     /// The last session in the summary, and whether the summary is complete.
-    after: Option<Recipient>,
+    after: Option<SessionId>,
     is_complete: bool,
     /// The topic to which each `may_read` refers. Empty if some of them are only assumed.
     topic: ByteString,
@@ -110,7 +110,7 @@ struct Need {
     /// One of the owner's sessions, which identifies the user.
     session: SessionId,
     /// The lowest position and the earliest subscription among the owner's sessions.
-    position: GroupPosition,
+    position: u64,
     since: Revision,
     may_read: bool,
     /// The newest chosen message that the owner loses.
@@ -191,7 +191,6 @@ impl Eviction {
             self.unranked.push((age, number));
             return Stage::Rank;
         }
-        owners.extend(holders(number, &message, shared).iter().map(|it| self.index_of(it)));
         let bytes = message.content.bytes();
         let mut depth = UNPROTECTED;
         for owner in owners {
@@ -244,34 +243,28 @@ impl Eviction {
         if self.visit_needs(number, &message, shared, lose).is_none() {
             return Stage::FindOwners(after);
         }
-        let groups = &shared.mirror.groups;
-        // A group also keeps its messages for members that have not joined yet, or that may not read them now.
-        is_lost = is_lost
-            || groups.is_assigned(number)
-            || groups.getting(&message, &shared.work).any(|(position, _)| position < number);
-        self.outcome.losers.extend(holders(number, &message, shared).into_iter().cloned());
         self.outcome.messages.insert(number, is_lost);
         Stage::FindOwners(number)
     }
 
-    fn find_sessions(&mut self, after: Option<&Recipient>, shared: &Shared) -> Stage {
+    fn find_sessions(&mut self, after: Option<&SessionId>, shared: &Shared) -> Stage {
         let mirror = &shared.mirror;
         let Some((filter, summary)) = self.filters.first_key_value() else { return Stage::Done };
         let has_loss = after.is_some() || summary.needs.values().any(|need| need.lost.is_some());
-        let Some(next) = next_recipient(mirror, filter, after).filter(|_| has_loss) else {
+        let next = next_recipient(mirror, filter, after).filter(|_| has_loss);
+        let Some(Recipient { session: id, position, since }) = next else {
             self.filters.pop_first();
             return Stage::FindSessions(None);
         };
         shared.work.spend(ITEM_NS);
-        let id = &next.session;
         let need = self.owners.get(id.owner()).and_then(|owner| summary.needs.get(owner));
         if let Some((number, revision)) = need.and_then(|need| need.lost) {
-            let is_hit = next.position.parent < number && next.since < revision;
+            let is_hit = position < number && since < revision;
             if is_hit && mirror.session(id).is_some_and(|it| !it.has_lost()) {
                 self.outcome.losers.insert(id.clone());
             }
         }
-        Stage::FindSessions(Some(next))
+        Stage::FindSessions(Some(id.clone()))
     }
 
     /// Calls `visit` for each owner that needs a message through a filter and may read it. A user whose permissions
@@ -284,11 +277,11 @@ impl Eviction {
         mut visit: impl FnMut(usize, &mut Need),
     ) -> Option<()> {
         let name = &message.content.topic;
-        let matching = filters_of(&shared.mirror, name, &shared.work);
-        for filter in &matching {
+        let matching = shared.mirror.subscribers.matching(name, &shared.work);
+        for (filter, _) in &matching {
             self.summarise(filter, shared)?;
         }
-        for filter in matching {
+        for (filter, _) in matching {
             let summary = self.filters.get_mut(filter).expect("`summarise` has added it");
             if summary.topic != *name {
                 summary.topic = name.clone();
@@ -297,16 +290,14 @@ impl Eviction {
                     shared.work.spend(LOOKUP_NS);
                     let verdict = shared.readers.verdict(&need.session, &key);
                     need.may_read = verdict != Verdict::Denied;
-                    if matches!(verdict, Verdict::Unknown { .. }) {
+                    if verdict == Verdict::Unknown {
                         summary.topic = ByteString::new();
                     }
                 }
             }
             shared.work.spend(LOOKUP_NS + summary.needs.len() as u64 * LOOKUP_NS / 16);
-            let is_parent = topic::parent(filter) == Some(name);
             for (owner, need) in &mut summary.needs {
-                let is_behind = need.position.of(is_parent) < number;
-                if need.may_read && is_behind && need.since < message.place.revision {
+                if need.may_read && need.position < number && need.since < message.place.revision {
                     visit(*owner, need);
                 }
             }
@@ -322,17 +313,17 @@ impl Eviction {
             if summary.is_complete {
                 return Some(());
             }
-            summary.after = next_recipient(mirror, filter, summary.after.as_ref());
-            summary.is_complete = summary.after.is_none();
-            let Some(Recipient { session, position, since, .. }) = summary.after.clone() else {
-                continue;
+            let next = next_recipient(mirror, filter, summary.after.as_ref());
+            let Some(Recipient { session, position, since }) = next else {
+                summary.is_complete = true;
+                return Some(());
             };
-            let owner = self.index_of(&session);
+            summary.after = Some(session.clone());
+            let owner = self.index_of(session);
             let needs = &mut self.filters.get_mut(filter).expect("it was added above").needs;
-            let new = Need { session, position, since, may_read: true, lost: None };
+            let new = Need { session: session.clone(), position, since, may_read: true, lost: None };
             let need = needs.entry(owner).or_insert(new);
-            need.position.main = need.position.main.min(position.main);
-            need.position.parent = need.position.parent.min(position.parent);
+            need.position = need.position.min(position);
             need.since = need.since.min(since);
             shared.work.spend(ITEM_NS);
             if shared.work.is_turn_over() {
@@ -351,24 +342,22 @@ impl Eviction {
     }
 }
 
-/// Returns the sessions for which a message's assignments count. One without a holder counts for one member of each user
-/// that may read it, so that no single user's backlog can push it out.
-fn holders<'a>(number: u64, message: &Message, shared: &'a mut Shared) -> Vec<&'a SessionId> {
-    let Shared { mirror, readers, work, .. } = shared;
-    let mut all = Vec::new();
-    for assignment in mirror.groups.of_messages(number..=number) {
-        work.spend(3 * LOOKUP_NS);
-        if let Some(holder) = &assignment.member {
-            all.push(holder);
-        } else if let Some(group) = mirror.groups.get(&assignment.group) {
-            let key = Range::Key(topic::key(mirror.prefix(), &message.content.topic));
-            let of_previous_user = |it: &&SessionId| {
-                work.spend(3 * LOOKUP_NS);
-                group.members.range(..it.first_of_user()).next_back()
-            };
-            let members = std::iter::successors(group.members.last(), of_previous_user);
-            all.extend(members.filter(|it| readers.verdict(it, &key) != Verdict::Denied));
-        }
-    }
-    all
+/// A session that gets logged messages through a filter.
+struct Recipient<'a> {
+    session: &'a SessionId,
+    /// The session needs the messages after this position and after this revision.
+    position: u64,
+    since: Revision,
+}
+
+/// Returns the recipient of a filter that follows `after`, or the first one.
+fn next_recipient<'a>(
+    mirror: &'a Mirror,
+    filter: &str,
+    after: Option<&SessionId>,
+) -> Option<Recipient<'a>> {
+    let id = mirror.subscribers.next_subscriber(filter, after)?;
+    let session = mirror.session(id).expect("it is in the index");
+    let since = session.subscriptions.logged_since(filter).expect("it is in the index");
+    Some(Recipient { session: id, position: session.position(), since })
 }

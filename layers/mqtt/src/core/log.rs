@@ -75,23 +75,18 @@ impl Log {
         later.next().map(|(number, message)| (*number, message))
     }
 
-    /// Returns the numbers of one topic's messages after a number.
-    pub(crate) fn of_topic(&self, topic: &str, after: u64) -> impl Iterator<Item = u64> + use<'_> {
-        self.by_topic.get(topic).into_iter().flat_map(move |it| it.range(after + 1..)).copied()
-    }
-
     /// Returns all messages of a session that follow its position. `own` is the session's publisher hash.
     pub(crate) fn all_for(
         &self,
         (subscriptions, own): (&Subscriptions, u64),
         mut after: u64,
-    ) -> Vec<(u64, &Message)> {
+    ) -> Vec<&Message> {
         let work = Work::default();
         let mut search = Search::default();
         let mut all = Vec::new();
         while let Found::Message(number) = search.next(self, (subscriptions, own), after, &work) {
             let message = self.get(number).filter(|it| subscriptions.need_logged(it, own, &work));
-            all.extend(message.map(|it| (number, &**it)));
+            all.extend(message.map(Arc::as_ref));
             after = number;
         }
         all
@@ -146,11 +141,6 @@ struct Stem {
 }
 
 impl Search {
-    /// Continues a search that has found nothing, because no message before `number` has matched since then.
-    pub(crate) fn skip_to(&mut self, number: u64) {
-        self.covered = self.covered.max(number.saturating_sub(1));
-    }
-
     /// Finds the session's first message after number `after`. `own` is the session's publisher hash.
     pub(crate) fn next(
         &mut self,

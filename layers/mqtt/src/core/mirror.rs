@@ -19,11 +19,10 @@ use rmqtt_codec::types::QoS;
 use serde::de::DeserializeOwned;
 
 use super::filter_index::{FilterIndex, Shape, Tally};
-use super::groups::{GroupRecord, Groups};
 use super::log::Log;
 use super::message::{Content, Message, Meta, Place};
 use super::records::{
-    self, Assignment, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart,
+    self, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart,
     SessionRecord, Unconfirmed,
 };
 use super::subscriptions::{Subscription, Subscriptions};
@@ -108,20 +107,12 @@ pub(crate) enum Update {
     Logged(u64, Arc<Message>),
     /// A message has left the log.
     Unlogged(u64),
-    /// The router has assigned a logged message to a member of a shared subscription.
-    Assigned(Assignment),
-    /// An assignment of the logged message with this number was deleted in this group.
-    Unassigned(u64, Arc<str>),
-    /// The record or the position of a group has changed.
-    Group(Arc<str>),
     /// The connection of a session has changed, or its record.
     Session(SessionId),
     /// A session has stored its progress.
     Progress(SessionId),
     /// A subscription of a session was written or removed.
     Subscriptions(SessionId),
-    /// A session has joined or left a shared subscription.
-    Membership(SessionId, Arc<str>),
 }
 
 /// The broker's state as of one revision.
@@ -145,7 +136,6 @@ pub struct Mirror {
     users: BTreeMap<String, UserTotals>,
     /// The filters that select messages from the log.
     pub(crate) subscribers: FilterIndex<SessionId>,
-    pub(crate) groups: Groups,
     pub(crate) log: Log,
     head: Option<Stored<Head>>,
     /// The lease of the router.
@@ -178,7 +168,6 @@ impl Mirror {
             sessions: BTreeMap::new(),
             users: BTreeMap::new(),
             subscribers: FilterIndex::default(),
-            groups: Groups::default(),
             log: Log::default(),
             head: None,
             router: None,
@@ -250,36 +239,7 @@ impl Mirror {
     #[must_use]
     pub fn waiting_for(&self, id: &SessionId) -> Vec<&Message> {
         let Some(session) = self.sessions.get(id) else { return Vec::new() };
-        let own = self.log.all_for((&session.subscriptions, id.hash()), session.position());
-        let assigned =
-            self.groups.assigned_to(id, 0).filter_map(|(id, _)| self.log.get(id.message));
-        own.into_iter().map(|(_, it)| it).chain(assigned.map(Arc::as_ref)).collect()
-    }
-
-    /// Returns the number and the payload size of the messages that wait for a free slot in each group.
-    #[must_use]
-    pub fn backlogs(&self) -> BTreeMap<&str, (usize, usize)> {
-        // Many groups can have the same filter, so the log is searched once for each filter.
-        let mut groups: Vec<_> = self.groups.iter().collect();
-        groups.sort_by_key(|(name, _)| topic::shared_filter(name));
-        let mut backlogs = BTreeMap::new();
-        for alike in groups.chunk_by(|a, b| topic::shared_filter(a.0) == topic::shared_filter(b.0))
-        {
-            let all = self.log.all_for((&Subscriptions::of_group(alike[0].0, Revision(0)), 0), 0);
-            for (name, group) in alike {
-                let Some(since) = group.since() else { continue };
-                let first = all.partition_point(|(number, it)| {
-                    *number <= group.position.main || it.place.revision <= since
-                });
-                let unheld = group.held.get(&None).into_iter().flatten().map(|id| id.message);
-                let earlier = unheld.chain(group.passed(name, &self.log));
-                let earlier = earlier.filter_map(|it| self.log.get(it)).map(Arc::as_ref);
-                let waiting = earlier.chain(all[first..].iter().map(|(_, it)| *it));
-                let sizes = waiting.map(|it| it.content.payload.len());
-                backlogs.insert(&***name, sizes.fold((0, 0), |sum, it| (sum.0 + 1, sum.1 + it)));
-            }
-        }
-        backlogs
+        self.log.all_for((&session.subscriptions, id.hash()), session.position())
     }
 
     /// Returns the number of messages in the log, and their accounted size.
@@ -322,10 +282,9 @@ impl Mirror {
             return false;
         }
         let all = self.sessions.values().map(|it| &it.subscriptions);
-        let of_sessions =
+        let mut starts =
             all.flat_map(|it| it.filters().filter_map(|filter| it.logged_since(filter)));
-        let of_groups = self.groups.iter().filter_map(|(_, group)| group.since());
-        of_groups.chain(of_sessions).any(|since| since < self.began_after)
+        starts.any(|since| since < self.began_after)
     }
 
     /// The revision that wrote the head; zero if there is none.
@@ -371,9 +330,6 @@ impl Mirror {
     /// Returns whether a message of QoS 1 or 2 belongs in the log.
     fn has_recipient(&self, message: &Message, work: &Work) -> bool {
         let name = &message.content.topic;
-        if self.groups.getting(message, work).next().is_some() {
-            return true;
-        }
         // Do not guess for a message from before the mirror was loaded, because the router might not guess the same.
         let may_guess = message.place.revision > self.loaded_at;
         let sets = self.subscribers.matching(name, work);
@@ -456,33 +412,6 @@ impl Mirror {
                     }
                 }
             }
-            ParsedKey::Assigned(id) => {
-                let old_group = self.groups.unassign(id);
-                let Some(Stored { record, .. }) = item.and_then(stored::<Assignment>) else {
-                    return Some(Update::Unassigned(id.message, old_group?));
-                };
-                self.groups.assign(id, record.clone());
-                return Some(Update::Assigned(record));
-            }
-            ParsedKey::Group(name) => {
-                let record = item.and_then(|it| {
-                    Some(GroupRecord {
-                        since: it.created,
-                        joiner: stored(it)?.record,
-                        joined_at: it.modified,
-                    })
-                });
-                self.groups.change(&name.into(), |group| group.record = record);
-                return Some(Update::Group(name.into()));
-            }
-            ParsedKey::Position(name) => {
-                let position = item
-                    .and_then(stored)
-                    .map(|it| it.record)
-                    .filter(|it: &records::GroupPosition| it.is_plausible());
-                self.groups.change(&name.into(), |it| it.position = position.unwrap_or_default());
-                return Some(Update::Group(name.into()));
-            }
             ParsedKey::Session(id, part) => return self.set_session(&id, &part, item),
         }
         None
@@ -509,27 +438,12 @@ impl Mirror {
         totals.usage -= session.usage();
         let update = session.set(id, part, item);
         totals.usage += session.usage();
-        let is_online = session.online.is_some();
-        match *part {
-            SessionPart::Online => {
-                for group in session.subscriptions.shared_filters() {
-                    self.groups.join(group, id, is_online);
-                }
+        if let SessionPart::Subscription(filter) | SessionPart::Retired(_, filter) = *part {
+            let uses_log = session.subscriptions.logged_since(filter).is_some();
+            let is_changed = self.subscribers.set(&filter.into(), id, uses_log);
+            if let Some(shape) = Shape::of(filter).filter(|_| is_changed) {
+                totals.shapes.count(shape, uses_log);
             }
-            SessionPart::Subscription(group) if topic::is_shared(group) => {
-                match session.subscriptions.get(group) {
-                    Some(_) => self.groups.join(&group.into(), id, is_online),
-                    None => self.groups.leave(&group.into(), id),
-                }
-            }
-            SessionPart::Subscription(filter) | SessionPart::Retired(_, filter) => {
-                let uses_log = session.subscriptions.logged_since(filter).is_some();
-                let is_changed = self.subscribers.set(&filter.into(), id, uses_log);
-                if let Some(shape) = Shape::of(filter).filter(|_| is_changed) {
-                    totals.shapes.count(shape, uses_log);
-                }
-            }
-            _ => {}
         }
         if totals.usage == Usage::default() {
             self.users.remove(user);
@@ -595,9 +509,6 @@ impl MqttSession {
                 match subscription() {
                     Some(it) => self.subscriptions.insert(filter.into(), it),
                     None => self.subscriptions.remove(filter),
-                }
-                if topic::is_shared(filter) {
-                    return Some(Update::Membership(id.clone(), filter.into()));
                 }
                 Update::Subscriptions
             }

@@ -13,8 +13,7 @@
 //! Once a device has moved to another gateway, the old gateway therefore cannot affect its session.
 //!
 //! A *stored* session outlives its connection, and consists of its subscriptions and a position in the message log.
-//! Other sessions, and all QoS 0 messages, are served directly from the feed. The members of a shared subscription get
-//! the logged messages that the router assigns to them.
+//! Other sessions, and all QoS 0 messages, are served directly from the feed.
 //!
 //! # Isolation
 //!
@@ -36,14 +35,14 @@
 //! * `work`: measures work, and splits it into turns.
 //! * [`topic`], `filter_index`, `subscriptions`: match messages to subscribers.
 //! * [`message`], [`records`]: the data in the store.
-//! * `log`, `groups`, `usage`, `mirror`, `recipients`: the gateway's copy of that data.
+//! * `log`, `usage`, `mirror`: the gateway's copy of that data.
 //! * `io`: inputs and effects.
 //! * `counts`: metrics.
 //! * `readers`: the permissions of the users with stored sessions.
 //! * `account`: what one user holds on this gateway.
 //! * `shared`: the state that the connections and the router share.
 //! * `connection`: one device.
-//! * `sweeper`, `eviction`, `assigner`, `agenda`, `router`: the router's work.
+//! * `sweeper`, `eviction`, `agenda`, `router`: the router's work.
 //! * `shedder`: frees memory when devices are too slow.
 //! * `broker`: combines all of the above.
 
@@ -54,10 +53,8 @@ mod subscriptions;
 pub mod message;
 pub mod records;
 mod log;
-mod groups;
 mod usage;
 mod mirror;
-mod recipients;
 mod io;
 mod counts;
 mod readers;
@@ -66,7 +63,6 @@ mod shared;
 mod connection;
 mod sweeper;
 mod eviction;
-mod assigner;
 mod agenda;
 mod router;
 mod shedder;

@@ -1,7 +1,7 @@
 //! The read permissions of the users that have stored sessions, whether or not those sessions are online.
 //!
-//! These permissions decide which messages a full log keeps, and which member of a group gets a message. They never
-//! decide whether a message may be sent: each connection checks that with the permissions of its own login.
+//! These permissions decide which messages a full log keeps. They never decide whether a message may be sent: each
+//! connection checks that with the permissions of its own login.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +23,6 @@ pub(crate) struct Readers {
     is_fetching: bool,
     /// No user or role has changed between this revision and that of the mirror.
     pub(crate) access_changed: Revision,
-    /// The users that have been members of groups. Their permissions are fetched before they are needed, because a
-    /// message of QoS 0 does not wait for them.
-    members: BTreeSet<String>,
 }
 
 /// Whether a user may read a key.
@@ -33,44 +30,22 @@ pub(crate) struct Readers {
 pub(crate) enum Verdict {
     Allowed,
     Denied,
-    /// The user's current permissions have been requested. `was_denied` is the verdict before they last changed.
-    Unknown {
-        was_denied: bool,
-    },
+    /// The user's current permissions have been requested.
+    Unknown,
 }
 
 impl Readers {
     /// Returns whether the user of a session may read a key.
     pub(crate) fn verdict(&mut self, session: &SessionId, key: &Range) -> Verdict {
         let user = session.user().unwrap_or_default();
-        let known = self.known.get(user);
-        let is_denied = known.is_some_and(|(permissions, _)| !permissions.may_read(key));
-        if known.is_some_and(|(_, at)| *at >= self.access_changed) {
-            return if is_denied { Verdict::Denied } else { Verdict::Allowed };
+        let current = self.known.get(user).filter(|(_, at)| *at >= self.access_changed);
+        if let Some((permissions, _)) = current {
+            return if permissions.may_read(key) { Verdict::Allowed } else { Verdict::Denied };
         }
         if !self.wanted.contains(user) {
             self.wanted.insert(user.to_owned());
         }
-        Verdict::Unknown { was_denied: is_denied }
-    }
-
-    /// Keeps the permissions of a member of a group current from now on.
-    pub(crate) fn follow(&mut self, member: &SessionId) {
-        let user = member.user().unwrap_or_default();
-        if self.members.insert(user.to_owned()) {
-            self.wanted.insert(user.to_owned());
-        }
-    }
-
-    /// Notes that users or roles have changed at this revision.
-    pub(crate) fn invalidate(&mut self, revision: Revision) {
-        self.access_changed = revision;
-        self.wanted.extend(self.members.iter().cloned());
-    }
-
-    /// Returns whether a reply is expected that may settle an unknown verdict.
-    pub(crate) fn is_fetching(&self) -> bool {
-        self.is_fetching
+        Verdict::Unknown
     }
 
     /// Returns the call that fetches the requested permissions, unless such a call is in flight.

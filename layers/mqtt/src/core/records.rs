@@ -1,11 +1,8 @@
 //! The broker's keys in the store, and the records that they hold. All of them are layer keys.
 //!
 //! ```text
-//! mqtt/assigned/MESSAGE NUMBER              Assignment
-//! mqtt/group/FILTER                         the last session that has joined the group
 //! mqtt/head                                 Head
 //! mqtt/log/NUMBER                           a message
-//! mqtt/position/FILTER                      the position of the group
 //! mqtt/prefix                               the key prefix of all topics; never changes
 //! mqtt/router                               empty; attached to the router's lease
 //! mqtt/session/USER\0CLIENT\0a              Online; attached to the gateway's lease
@@ -33,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::message::{Content, Message, Meta, Place};
+use super::topic;
 pub use crate::codec::NEVER;
 
 const FOLDER: &[u8] = b"mqtt/";
@@ -63,11 +61,6 @@ impl SessionId {
     /// clients without a user are often many unrelated devices, so each of their sessions competes separately.
     pub(crate) fn owner(&self) -> &str {
         self.user().filter(|user| *user != ROOT).unwrap_or(&self.0)
-    }
-
-    /// Returns the first possible id of a session of the same user.
-    pub(crate) fn first_of_user(&self) -> Self {
-        Self(format!("{}\0", self.user().unwrap_or_default()).into())
     }
 
     /// Returns the hash that identifies this session in the messages that it publishes.
@@ -123,37 +116,25 @@ pub enum SessionPart<'a> {
 /// The meaning of one of the broker's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedKey<'a> {
-    Assigned(AssignmentId),
-    Group(&'a str),
     Head,
     Logged(u64),
-    Position(&'a str),
     Prefix,
     Router,
     Session(SessionId, SessionPart<'a>),
 }
 
 impl<'a> ParsedKey<'a> {
-    /// Parses a key. Returns `None` if the key does not belong to the broker.
+    /// Parses a key. Returns `None` if the broker does not use the key.
     #[must_use]
     pub fn of(key: &'a Key) -> Option<Self> {
         let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX)?.strip_prefix(FOLDER)?;
         if let Some(number) = path.strip_prefix(b"log/") {
             return parse_number(number).map(Self::Logged);
         }
-        if let Some(numbers) = path.strip_prefix(b"assigned/") {
-            let (message, number) = numbers.split_at_checked(8)?;
-            let (message, number) = (parse_number(message)?, parse_number(number)?);
-            return Some(Self::Assigned(AssignmentId { message, number }));
-        }
         let path = match std::str::from_utf8(path).ok()? {
             "head" => return Some(Self::Head),
             "prefix" => return Some(Self::Prefix),
             "router" => return Some(Self::Router),
-            path if let Some(name) = path.strip_prefix("group/") => return Some(Self::Group(name)),
-            path if let Some(name) = path.strip_prefix("position/") => {
-                return Some(Self::Position(name));
-            }
             path => path.strip_prefix("session/")?,
         };
         let (session, part) = path.rsplit_once('\0')?;
@@ -167,7 +148,7 @@ impl<'a> ParsedKey<'a> {
                 let (since, filter) = rest.strip_prefix('r')?.split_once('/')?;
                 SessionPart::Retired(Revision(since.parse().ok()?), filter)
             }
-            ("d", filter) => SessionPart::Subscription(filter),
+            ("d", filter) if !topic::is_shared(filter) => SessionPart::Subscription(filter),
             _ => return None,
         };
         Some(Self::Session(SessionId(session.into()), part))
@@ -197,6 +178,22 @@ pub fn all_keys() -> Range {
     Range::prefix(&key(&[]))
 }
 
+/// Returns the filter if this is the key of a shared subscription, which only earlier releases have stored.
+#[must_use]
+pub fn shared_filter_of(key: &Key) -> Option<&str> {
+    let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX)?.strip_prefix(FOLDER)?;
+    let (_, part) = std::str::from_utf8(path).ok()?.strip_prefix("session/")?.rsplit_once('\0')?;
+    part.strip_prefix('d').filter(|filter| topic::is_shared(filter))
+}
+
+/// Returns whether an earlier release has stored this key for a shared subscription. The mirror ignores such keys.
+#[must_use]
+pub fn is_obsolete(key: &Key) -> bool {
+    let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX).and_then(|it| it.strip_prefix(FOLDER));
+    let is_in = |folder: &str| path.is_some_and(|it| it.starts_with(folder.as_bytes()));
+    ["assigned/", "group/", "position/"].into_iter().any(is_in) || shared_filter_of(key).is_some()
+}
+
 /// The keys of all sessions of a user.
 #[must_use]
 pub fn keys_of_user(user: &Name) -> Range {
@@ -221,14 +218,6 @@ pub(crate) fn router_key() -> Key {
 #[cfg(feature = "layer")]
 pub(crate) fn wanted_key() -> Key {
     key(&[b"wanted"])
-}
-
-pub(crate) fn group_key(name: &str) -> Key {
-    key(&[b"group/", name.as_bytes()])
-}
-
-pub(crate) fn position_key(name: &str) -> Key {
-    key(&[b"position/", name.as_bytes()])
 }
 
 pub(crate) fn log_key(number: u64) -> Key {
@@ -271,7 +260,7 @@ pub fn unchanged(key: Key, revision: Revision) -> Compare {
 /// The state of the message log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The highest number that the router has given to a message, an assignment or a gap.
+    /// The highest number that the router has given to a message or a gap.
     pub last: u64,
     /// The router has processed all messages up to this position.
     pub routed: Place,
@@ -398,56 +387,6 @@ pub struct Unconfirmed {
 pub struct Lost {
     /// The last number of the log at that time. Further losses are not recorded until the session has got that far.
     pub through: u64,
-}
-
-/// The numbers up to which a group's messages have been assigned.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupPosition {
-    pub main: u64,
-    /// The position for the topic `a` of the filter `a/#`, which only some members may be allowed to read. It stays behind
-    /// `main` while none of them has a free slot.
-    pub parent: u64,
-}
-
-impl GroupPosition {
-    pub(crate) fn at(number: u64) -> Self {
-        Self { main: number, parent: number }
-    }
-
-    pub(crate) fn of(self, is_parent: bool) -> u64 {
-        if is_parent { self.parent } else { self.main }
-    }
-
-    pub(crate) fn is_plausible(self) -> bool {
-        self.parent <= self.main && is_plausible(self.main)
-    }
-}
-
-/// Gives a logged message to one member of a shared subscription. The member deletes the assignment when its device
-/// has acknowledged the message. Until then, the router can replace it with an assignment to another member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Assignment {
-    /// `None` while the message waits for a free slot of a member that may read it.
-    pub member: Option<SessionId>,
-    /// Without a member, the previous one. The assignment still counts for it.
-    pub returned_by: Option<SessionId>,
-    /// The full filter, `$share/GROUP/FILTER`, which also identifies the group.
-    pub group: Arc<str>,
-}
-
-/// The key of an [`Assignment`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AssignmentId {
-    /// The number of the logged message.
-    pub message: u64,
-    /// The assignment's own number. A member gets its messages in the order of these numbers.
-    pub number: u64,
-}
-
-impl AssignmentId {
-    pub(crate) fn key(self) -> Key {
-        key(&[b"assigned/", &self.message.to_be_bytes(), &self.number.to_be_bytes()])
-    }
 }
 
 /// Encodes a message as a value in the log. The payload comes last, so that a mirror can share the payload's memory

@@ -12,15 +12,14 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::agenda::Agenda;
-use super::assigner::Assigner;
 use super::counts::Dropped;
 use super::eviction::{Eviction, Outcome};
 use super::io::{Failure, Reply, Request, Requester};
 use super::message::Place;
 use super::mirror::{Mirror, MqttSession, Update};
-use super::records::{self, AssignmentId, End, Head, Lost, SessionId, SessionPart, SessionRecord};
+use super::records::{self, End, Head, Lost, SessionId, SessionPart, SessionRecord};
 use super::shared::Shared;
-use super::sweeper::{Keeper, Sweeper};
+use super::sweeper::Sweeper;
 use super::work::{ITEM_NS, TurnQueue};
 
 /// The cursor that preserves the history for the next router while no gateway runs.
@@ -68,8 +67,6 @@ const RETRY: Millis = Millis(1_000);
 pub(crate) struct Router {
     /// Whether a log transaction is in flight.
     is_calling: bool,
-    /// The number of messages that this transaction drops for groups.
-    dropping: usize,
     /// The revision that the mirror must reach before the next log transaction.
     awaited: Revision,
     called_at: Moment,
@@ -91,7 +88,6 @@ struct ElectedState {
     sweeper: Sweeper,
     sweep_at: Moment,
     eviction: Option<Eviction>,
-    assigner: Assigner,
     /// The next of the sessions that existed at the election and have not been scheduled yet.
     unscheduled: Option<SessionId>,
     agenda: Agenda,
@@ -108,34 +104,17 @@ impl Router {
     pub(crate) fn note(&mut self, update: &Update, shared: &Shared) {
         let Some(elected) = &mut self.elected else { return };
         let mirror = &shared.mirror;
-        elected.assigner.note(update, mirror, &shared.work);
         match update {
             Update::Session(id) => elected.agenda.schedule(id, due_at(mirror, id)),
-            Update::Progress(id) => elected.sweeper.moved(&Keeper::Session(id.clone()), mirror),
-            Update::Group(name) => {
-                for is_parent in [false, true] {
-                    elected.sweeper.moved(&Keeper::Group { name: name.clone(), is_parent }, mirror);
-                }
-            }
+            Update::Progress(id) => elected.sweeper.moved(id, mirror),
             Update::Subscriptions(id) => elected.sweeper.resubscribed(id),
-            Update::Unassigned(number, _) => elected.sweeper.unassigned(*number, mirror),
             Update::Unlogged(number) => {
                 elected.sweeper.unlogged(*number);
                 if let Some(eviction) = &mut elected.eviction {
                     eviction.unlogged(*number);
                 }
             }
-            Update::Message(_)
-            | Update::Logged(..)
-            | Update::Assigned(_)
-            | Update::Membership(..) => {}
-        }
-    }
-
-    /// Handles a change of users or roles.
-    pub(crate) fn access_changed(&mut self, mirror: &Mirror) {
-        if let Some(elected) = &mut self.elected {
-            elected.assigner.wake_all(mirror);
+            Update::Message(_) | Update::Logged(..) => {}
         }
     }
 
@@ -148,7 +127,6 @@ impl Router {
             let unscheduled = mirror.next_session(None).cloned();
             self.elected = Some(ElectedState {
                 unscheduled,
-                assigner: Assigner::new(mirror),
                 ..ElectedState::default()
             });
         }
@@ -224,27 +202,19 @@ impl Router {
             None if is_too_large(shared) => Some(clock.now),
             None => too_old_at(shared).map(moment_of),
         };
-        let may_call = self.may_call(mirror);
-        let has_work =
-            elected.unscheduled.is_some() || (may_call && elected.assigner.has_work(shared));
-        let idle_move = self.idle_move_at(mirror).filter(|_| may_call);
+        let has_work = elected.unscheduled.is_some();
+        let idle_move = self.idle_move_at(mirror).filter(|_| self.may_call(mirror));
         [offline, sweep, eviction, has_work.then_some(clock.now), idle_move]
             .into_iter()
             .flatten()
             .min()
     }
 
-    pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>, shared: &mut Shared) {
+    pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>) {
         assert!(self.is_calling, "the router has one transaction for the log in flight");
         self.is_calling = false;
-        let dropping = std::mem::take(&mut self.dropping);
-        if let Ok(Reply::Done { revision, succeeded }) = outcome {
+        if let Ok(Reply::Done { revision, .. }) = outcome {
             self.awaited = *revision;
-            shared.counts.note_dropped(Dropped::NoMember, if *succeeded { dropping } else { 0 });
-        }
-        let has_failed = !matches!(outcome, Ok(Reply::Done { succeeded: true, .. }));
-        if let Some(elected) = self.elected.as_mut().filter(|_| has_failed) {
-            elected.assigner = Assigner::new(&shared.mirror);
         }
     }
 
@@ -260,18 +230,12 @@ impl Router {
     }
 
     /// The next transaction for the log, if one is needed.
-    fn route(&mut self, shared: &mut Shared) -> Option<Txn> {
+    fn route(&mut self, shared: &Shared) -> Option<Txn> {
         let must_move = self.idle_move_at(&shared.mirror).is_some_and(|at| at <= shared.clock.now);
         let elected = self.elected.as_mut()?;
         let mut head = shared.mirror.head().copied().unwrap_or_default();
         let mut operations = Vec::new();
         elected.delete(&shared.mirror, &mut head, &mut operations);
-        // An eviction deletes assignments, and a transaction can change a key only once.
-        let is_evicting = elected.eviction.as_ref().is_some_and(Eviction::is_done);
-        if !is_evicting {
-            shared.work.begin_turn(TURN_LENGTH);
-            self.dropping = elected.assigner.assign(&mut head, &mut operations, shared);
-        }
         if shared.mirror.has_loss() {
             head.gaps += 1;
             head.last += 1;
@@ -528,14 +492,13 @@ fn record_losses(outcome: &mut Outcome, mirror: &Mirror, operations: &mut Vec<Op
     while recorded.len() < LOSERS_MAX
         && let Some(id) = outcome.losers.pop_first()
     {
-        let needs_record = |session: &&MqttSession| {
+        let needs_record = |session: &MqttSession| {
             let is_recorded =
                 session.lost.as_ref().is_some_and(|it| it.revision > outcome.began_at);
             session.stored.is_some() && !is_recorded && !session.has_lost()
         };
-        if let Some(session) = mirror.session(&id).filter(needs_record) {
-            // The position says nothing about assignments, so it can already be at the end of the log.
-            let through = mirror.log.last().max(session.position() + 1);
+        if mirror.session(&id).is_some_and(needs_record) {
+            let through = mirror.log.last();
             // The session may be removed before this transaction is applied.
             let is_missing = records::unchanged(id.key(&SessionPart::Record), Revision(0));
             let compares = vec![Compare { relation: Relation::NotEqual, ..is_missing }];
@@ -547,7 +510,7 @@ fn record_losses(outcome: &mut Outcome, mirror: &Mirror, operations: &mut Vec<Op
     outcome.losers.extend(recorded);
 }
 
-/// Deletes the first of these messages with their assignments, as many as fit into one transaction. Returns how many.
+/// Deletes the first of these messages, as many as fit into one transaction. Returns how many.
 fn delete_logged(mirror: &Mirror, numbers: &[u64], operations: &mut Vec<Operation>) -> usize {
     let are_neighbours =
         |a: &u64, b: &u64| mirror.log.after(*a).is_some_and(|(next, _)| next == *b);
@@ -555,10 +518,6 @@ fn delete_logged(mirror: &Mirror, numbers: &[u64], operations: &mut Vec<Operatio
     for run in numbers.chunk_by(are_neighbours).take(RUNS_MAX) {
         let first = run[0];
         let last = run[run.len() - 1];
-        if mirror.groups.of_messages(first..=last).next().is_some() {
-            let start = |message| AssignmentId { message, number: 0 }.key();
-            operations.push(records::delete(Range::Span(start(first), Some(start(last + 1)))));
-        }
         let end = records::log_key(last).successor();
         operations.push(records::delete(Range::Span(records::log_key(first), Some(end))));
         count += run.len();

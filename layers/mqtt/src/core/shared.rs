@@ -15,7 +15,6 @@ use super::io::{Call, Clock, ConnectionId, Effect, Limits, Request, Requester};
 use super::message::Content;
 use super::mirror::Mirror;
 use super::readers::Readers;
-use super::recipients::filters_of;
 use super::work::{LOOKUP_NS, TEXT_BYTE_NS, Work};
 
 /// Publishers wait for an inbox only while its oldest message is younger than this. An account that is further behind
@@ -24,9 +23,6 @@ const INBOX_WAIT_MAX: Millis = Millis(1_000);
 
 /// The time for matching a message that counts as much as one byte of its size.
 const NS_PER_WEIGHT: u64 = 25;
-
-/// The estimated cost of offering a message of QoS 0 to one group.
-const GROUP_OFFER_NS: u64 = 10_000;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -64,11 +60,8 @@ impl Shared {
         let Self { mirror, work, .. } = self;
         let began_ns = work.spent_ns();
         work.spend(content.topic.len() as u64 * TEXT_BYTE_NS);
-        if content.meta.qos == QoS::AtMostOnce {
-            let groups = mirror.groups.index.find(&content.topic, work).len();
-            work.spend(groups as u64 * GROUP_OFFER_NS);
-        } else {
-            filters_of(mirror, &content.topic, work);
+        if content.meta.qos != QoS::AtMostOnce {
+            mirror.subscribers.matching(&content.topic, work);
         }
         let matching = (work.spent_ns() - began_ns) / NS_PER_WEIGHT;
         content.bytes() + matching as usize

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::filter_index::matching;
 use super::message::Message;
-use super::topic;
 use super::work::Work;
 
 /// The approximate memory used by a subscription, excluding its filter.
@@ -57,40 +56,23 @@ pub(crate) struct DeliveryTerms {
 /// Subscriptions by filter.
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions {
-    ordinary: BTreeMap<Arc<str>, Subscription>,
+    current: BTreeMap<Arc<str>, Subscription>,
     /// The subscriptions that were removed, or replaced by ones with another QoS, while the log might still hold messages for
     /// them. Each one covers the revisions from its `since` to its `made_at`.
     retired: BTreeMap<Arc<str>, Vec<Subscription>>,
-    /// The shared subscriptions, by their full filter. The router chooses their messages.
-    shared: BTreeMap<Arc<str>, Subscription>,
     len: usize,
     bytes: usize,
 }
 
 impl Subscriptions {
-    /// Returns the subscriptions of a session that would get the same logged messages as a group.
-    pub(crate) fn of_group(name: &str, since: Revision) -> Self {
-        let subscription = Subscription {
-            qos: QoS::AtLeastOnce,
-            no_local: false,
-            retain_as_published: false,
-            id: None,
-            sends_retained: false,
-            continues: None,
-            made_at: since,
-        };
-        let filter = topic::shared_filter(name).map(|filter| (filter.into(), subscription));
-        Self { ordinary: filter.into_iter().collect(), ..Self::default() }
-    }
-
     #[must_use]
     pub fn get(&self, filter: &str) -> Option<&Subscription> {
-        if topic::is_shared(filter) { self.shared.get(filter) } else { self.ordinary.get(filter) }
+        self.current.get(filter)
     }
 
-    /// Returns the current subscriptions, including the shared ones.
+    /// Returns the current subscriptions.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Subscription)> {
-        self.ordinary.iter().chain(&self.shared)
+        self.current.iter()
     }
 
     /// Returns the number of subscriptions, including the retired ones.
@@ -104,27 +86,23 @@ impl Subscriptions {
         self.len == 0
     }
 
-    pub(crate) fn shared_filters(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
-        self.shared.keys()
-    }
-
     pub(crate) fn retired(&self) -> impl Iterator<Item = (&Arc<str>, &Subscription)> {
         self.retired.iter().flat_map(|(filter, all)| all.iter().map(move |it| (filter, it)))
     }
 
-    /// Returns the filters that select messages: those of the ordinary and the retired subscriptions.
+    /// Returns the filters that select messages: those of the current and the retired subscriptions.
     pub(crate) fn filters(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.ordinary.keys().chain(self.retired.keys())
+        self.current.keys().chain(self.retired.keys())
     }
 
     /// Returns whether [`filters`](Self::filters) contains this filter.
     pub(crate) fn has_filter(&self, filter: &str) -> bool {
-        self.ordinary.contains_key(filter) || self.retired.contains_key(filter)
+        self.current.contains_key(filter) || self.retired.contains_key(filter)
     }
 
     /// Returns the revision after which this filter selects messages from the log, or `None` if it selects none.
     pub(crate) fn logged_since(&self, filter: &str) -> Option<Revision> {
-        let current = self.ordinary.get(filter).filter(|it| it.uses_log());
+        let current = self.current.get(filter).filter(|it| it.uses_log());
         let oldest_retired = self.retired.get(filter).and_then(|all| all.first());
         oldest_retired.or(current).map(Subscription::since)
     }
@@ -143,11 +121,11 @@ impl Subscriptions {
         self.remove(&filter);
         self.len += 1;
         self.bytes += Self::bytes_of(&filter);
-        self.map_of(&filter).insert(filter, subscription);
+        self.current.insert(filter, subscription);
     }
 
     pub(crate) fn remove(&mut self, filter: &str) {
-        if self.map_of(filter).remove(filter).is_some() {
+        if self.current.remove(filter).is_some() {
             self.len -= 1;
             self.bytes -= Self::bytes_of(filter);
         }
@@ -182,22 +160,18 @@ impl Subscriptions {
         Some(filter)
     }
 
-    fn map_of(&mut self, filter: &str) -> &mut BTreeMap<Arc<str>, Subscription> {
-        if topic::is_shared(filter) { &mut self.shared } else { &mut self.ordinary }
-    }
-
     /// Returns the delivery options for a message, or `None` if the message is not for this session. `own` is the
     /// session's publisher hash.
     pub(crate) fn terms(&self, message: &Message, own: u64, work: &Work) -> Option<DeliveryTerms> {
         let name = &*message.content.topic;
         let meta = &message.content.meta;
         let revision = message.place.revision;
-        let ordinary = matching(&self.ordinary, name, work).into_iter().map(|(_, it)| it);
+        let current = matching(&self.current, name, work).into_iter().map(|(_, it)| it);
         let retired = matching(&self.retired, name, work).into_iter();
         let retired =
             retired.filter_map(|(_, all)| all.get(all.partition_point(|it| it.made_at < revision)));
         let mut found: Option<DeliveryTerms> = None;
-        for subscription in ordinary.chain(retired) {
+        for subscription in current.chain(retired) {
             let is_own = subscription.no_local && meta.publisher == own;
             if is_own || revision <= subscription.since() {
                 continue;
@@ -214,18 +188,6 @@ impl Subscriptions {
         found
     }
 
-    /// Returns the delivery options for a message that was given to this session as a member of a shared subscription.
-    /// Returns `None` if the session is no longer a member.
-    pub(crate) fn shared_terms(&self, message: &Message, filter: &str) -> Option<DeliveryTerms> {
-        let subscription = self.shared.get(filter)?;
-        let meta = &message.content.meta;
-        Some(DeliveryTerms {
-            qos: subscription.qos.min(meta.qos),
-            retain: subscription.retain_as_published && meta.retain,
-            ids: subscription.id.into_iter().collect(),
-        })
-    }
-
     /// Returns whether a persistent session with these subscriptions gets the message through the log.
     pub(crate) fn need_logged(&self, message: &Message, own: u64, work: &Work) -> bool {
         self.terms(message, own, work).is_some_and(|terms| terms.qos != QoS::AtMostOnce)
@@ -233,7 +195,7 @@ impl Subscriptions {
 
     /// Returns whether logged messages with this topic might be for the session.
     pub(crate) fn log_topic(&self, name: &str, work: &Work) -> bool {
-        matching(&self.ordinary, name, work).iter().any(|(_, it)| it.uses_log())
+        matching(&self.current, name, work).iter().any(|(_, it)| it.uses_log())
             || !matching(&self.retired, name, work).is_empty()
     }
 }

@@ -1,38 +1,27 @@
 //! Finds the messages of the log that no session needs any more.
 //!
-//! A message does not list its recipients. The sweeper therefore assigns each message to one session or group that needs it,
+//! A message does not list its recipients. The sweeper therefore assigns each message to one session that needs it,
 //! called the message's *keeper*. The sweeper examines the message again only after the keeper's position has passed
-//! it. A message that is assigned to a member of a shared subscription needs no keeper until its assignments are gone.
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
-use super::topic;
 use super::work::{LOOKUP_NS, Work};
 
 /// The maximum number of sessions that are compared to choose a keeper.
 const COMPARED_MAX: usize = 32;
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Keeper {
-    Session(SessionId),
-    /// One of the two positions of a group.
-    Group {
-        name: Arc<str>,
-        is_parent: bool,
-    },
-}
-
-/// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is assigned, or
-/// is in one of `kept`, `doubtful`, `current` and `garbage`.
+/// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is in
+/// one of `kept`, `doubtful`, `current` and `garbage`.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     examined_through: u64,
-    kept: BTreeMap<Keeper, BTreeSet<u64>>,
+    kept: BTreeMap<SessionId, BTreeSet<u64>>,
     /// The most recent keeper of each message.
-    keepers: BTreeMap<u64, Keeper>,
+    keepers: BTreeMap<u64, SessionId>,
     /// The messages that must be examined again. Whole sets are queued, so that releasing a long backlog is cheap.
     doubtful: VecDeque<BTreeSet<u64>>,
     current: Option<Examination>,
@@ -52,15 +41,9 @@ struct Examination {
 
 impl Sweeper {
     /// Handles a keeper that has a new position, or no longer exists.
-    pub(crate) fn moved(&mut self, id: &Keeper, mirror: &Mirror) {
+    pub(crate) fn moved(&mut self, id: &SessionId, mirror: &Mirror) {
         let Some(kept) = self.kept.get_mut(id) else { return };
-        let position = match id {
-            Keeper::Session(id) => mirror.session(id).map(MqttSession::position),
-            Keeper::Group { name, is_parent } => {
-                let group = mirror.groups.get(name).filter(|it| it.record.is_some());
-                group.map(|it| it.position.of(*is_parent))
-            }
-        };
+        let position = mirror.session(id).map(MqttSession::position);
         let later = kept.split_off(&position.map_or(u64::MAX, |it| it + 1));
         let passed = std::mem::replace(kept, later);
         self.doubtful.extend(Some(passed).filter(|it| !it.is_empty()));
@@ -71,14 +54,7 @@ impl Sweeper {
 
     /// Handles a change of a session's subscriptions.
     pub(crate) fn resubscribed(&mut self, id: &SessionId) {
-        self.doubtful.extend(self.kept.remove(&Keeper::Session(id.clone())));
-    }
-
-    /// Handles the deletion of an assignment of this message.
-    pub(crate) fn unassigned(&mut self, number: u64, mirror: &Mirror) {
-        if !mirror.groups.is_assigned(number) {
-            self.doubtful.push_back([number].into());
-        }
+        self.doubtful.extend(self.kept.remove(id));
     }
 
     /// Handles the deletion of a message.
@@ -116,7 +92,7 @@ impl Sweeper {
         }
     }
 
-    /// Takes the next message. Returns `None` if that message needs no examination of the sessions.
+    /// Takes the next message. Returns `None` if that message no longer exists.
     fn begin(&mut self, mirror: &Mirror, work: &Work) -> Option<Examination> {
         let number = match self.doubtful.pop_front() {
             Some(mut numbers) => {
@@ -130,14 +106,7 @@ impl Sweeper {
             }
         };
         self.release(number);
-        let message = mirror.log.get(number).filter(|_| !mirror.groups.is_assigned(number))?;
-        let behind =
-            mirror.groups.getting(message, work).filter(|(position, _)| *position < number);
-        if let Some((_, name)) = behind.take(COMPARED_MAX).min() {
-            let is_parent = topic::parent_of_group(name) == Some(&message.content.topic);
-            self.keep(number, Keeper::Group { name: name.clone(), is_parent });
-            return None;
-        }
+        let message = mirror.log.get(number)?;
         let matching = mirror.subscribers.matching(&message.content.topic, work);
         let filters = matching.into_iter().map(|(filter, _)| filter.clone()).collect();
         Some(Examination { number, filters, after: None })
@@ -167,13 +136,13 @@ impl Sweeper {
         // Choose the session that is furthest behind as the keeper, because it will need the message for the longest
         // time.
         match candidates.into_iter().min() {
-            Some((_, id)) => self.keep(number, Keeper::Session(id.clone())),
+            Some((_, id)) => self.keep(number, id.clone()),
             None if examination.filters.is_empty() => drop(self.garbage.insert(number)),
             None => self.current = Some(examination),
         }
     }
 
-    fn keep(&mut self, number: u64, keeper: Keeper) {
+    fn keep(&mut self, number: u64, keeper: SessionId) {
         self.kept.entry(keeper.clone()).or_default().insert(number);
         self.keepers.insert(number, keeper);
     }

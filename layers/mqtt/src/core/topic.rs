@@ -6,7 +6,6 @@ use quorate_protocol::record::Key;
 /// The maximum length of a topic name or filter. A longer one closes the connection.
 pub const TOPIC_BYTES_MAX: usize = 1 << 10;
 
-const SHARE_PREFIX: &str = "$share/";
 
 /// Returns whether every client accepts this string. Some clients disconnect if they receive a control character.
 #[must_use]
@@ -60,27 +59,15 @@ pub fn literal_prefix(filter: &str) -> &str {
     &filter[..filter.find(['+', '#']).unwrap_or(filter.len())]
 }
 
-/// Returns whether a filter requests a shared subscription.
+/// Returns whether a filter requests a shared subscription, which this broker does not offer.
 #[must_use]
 pub fn is_shared(filter: &str) -> bool {
-    filter.starts_with(SHARE_PREFIX)
-}
-
-/// Returns the `FILTER` of `$share/GROUP/FILTER`, or `None` if the text does not have that form.
-#[must_use]
-pub fn shared_filter(filter: &str) -> Option<&str> {
-    let (group, inner) = filter.strip_prefix(SHARE_PREFIX)?.split_once('/')?;
-    let is_valid = !group.is_empty() && !has_wildcard(group) && !inner.is_empty();
-    is_valid.then_some(inner)
+    filter.starts_with("$share/")
 }
 
 /// Returns the topic `a` of the filter `a/#`. It is the only topic that a filter can match outside its literal prefix.
 pub(crate) fn parent(filter: &str) -> Option<&str> {
     filter.strip_suffix("/#").filter(|it| !has_wildcard(it))
-}
-
-pub(crate) fn parent_of_group(name: &str) -> Option<&str> {
-    parent(shared_filter(name)?)
 }
 
 /// Returns whether devices are forbidden to publish to a topic, whatever their permissions. Clients trust `$SYS/` to
@@ -116,14 +103,6 @@ pub fn keys(prefix: &str, filter: &str) -> Range {
         _ if has_wildcard(filter) => Range::prefix(&first),
         _ => Range::Key(first),
     }
-}
-
-/// Returns the keys that a member of the group `name` must be allowed to read, because it takes messages away from the
-/// other members.
-pub(crate) fn keys_of_group(prefix: &str, name: &str) -> Range {
-    let filter = shared_filter(name).unwrap_or("#");
-    let first = key(prefix, literal_prefix(filter));
-    if has_wildcard(filter) { Range::prefix(&first) } else { Range::Key(first) }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::router::command::{Get, Operation, Range, Txn, WatchPosition, WatchScope};
+use quorate_client::router::command::{Get, Item, Operation, Range, Txn, WatchPosition, WatchScope};
 use quorate_client::router::{Cursors, Level, Listing, Polled, ReadOptions, poll};
 use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
@@ -19,6 +19,7 @@ use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
 use super::limits::{follow_settings, limits_of};
 use crate::core::{Broker, CURSOR, Input, Mirror, Request, records};
+use crate::devices::shared_subscriptions_warning;
 
 /// The TTL of a gateway's lease. After a gateway crashes, its devices count as online for this long. If that gateway
 /// was the router, no messages are logged during that time. A running gateway keeps its devices through a cluster
@@ -244,6 +245,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
             items.extend(page);
         }
         let revision = listing.first().expect("a page was read").result.revision;
+        delete_obsolete(gateway, &items).await;
         // A large log takes long to load, and this thread must renew the lease meanwhile.
         let prefix = settings.mqtt_prefix.clone();
         let loading = tokio::task::spawn_blocking(move || Mirror::load(prefix, &items, revision));
@@ -265,6 +267,22 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
         () = miss_router(gateway), if node.is_observer() => "no machine runs an MQTT gateway".to_owned(),
         () = lease.ended() => "the gateway's lease may have expired".to_owned(),
         why = follow_standing(standing) => why.to_owned(),
+    }
+}
+
+/// Deletes the shared subscriptions of an earlier release. After a failure, the next broker tries again.
+async fn delete_obsolete(gateway: &Gateway, items: &[Item]) {
+    let keys: Vec<_> = items.iter().map(|it| &it.key).filter(|it| records::is_obsolete(it)).collect();
+    if let Some(warning) = shared_subscriptions_warning(keys.iter().copied().cloned()) {
+        tracing::warn!("{warning}");
+    }
+    for chunk in keys.chunks(1_000) {
+        let deletes = chunk.iter().map(|key| records::delete(Range::Key((*key).clone())));
+        let txn = Txn::of(Vec::from_iter(deletes));
+        let request = Request::Change { who: Principal::Machine, txn, needs_room: false };
+        if call(&gateway.client, request, &Default::default()).await.is_err() {
+            return;
+        }
     }
 }
 

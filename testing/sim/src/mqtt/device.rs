@@ -2,7 +2,7 @@
 //! of QoS 2 messages.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::num::{NonZeroU16, NonZeroU32};
+use std::num::NonZeroU16;
 
 use bytes::Bytes;
 use quorate_mqtt::core::Version;
@@ -16,7 +16,7 @@ use rmqtt_codec::v5::{
 };
 
 use super::check::{Checks, Subscribed, name_of, will_name};
-use super::plan::{FILTERS, GROUPS, Kind, RETAINED, TOPICS, Traits};
+use super::plan::{FILTERS, Kind, RETAINED, TOPICS, Traits};
 use crate::rng::RngExt;
 
 pub(super) const KEEP_ALIVE_S: u16 = 4;
@@ -133,20 +133,17 @@ impl Device {
     ) {
         let subscriptions = &mut checks.history.devices[self.number].subscriptions;
         if self.changing.is_none() && (subscriptions.is_empty() || rng.percent(12)) {
-            let is_shared = self.traits.shares && rng.percent(50);
-            let filter = if is_shared { rng.one_of(&GROUPS) } else { rng.one_of(&FILTERS) };
-            let group = GROUPS.iter().position(|it| *it == filter);
-            let id = group.and_then(|at| NonZeroU32::new(at as u32 + 1));
+            let filter = rng.one_of(&FILTERS);
             let packet_id = NonZeroU16::MAX;
             self.changing = Some((filter, revision));
-            let packet = if rng.percent(30) && (is_shared || subscriptions.remove(filter).is_some())
+            let packet = if rng.percent(30) && subscriptions.remove(filter).is_some()
             {
                 let topic_filters = vec![filter.into()];
                 Unsubscribe { packet_id, user_properties: Vec::new(), topic_filters }.into()
             } else {
                 let options = SubscriptionOptions { qos: self.traits.qos, ..Default::default() };
                 let topic_filters = vec![(filter.into(), options)];
-                Subscribe { packet_id, id, user_properties: Vec::new(), topic_filters }.into()
+                Subscribe { packet_id, id: None, user_properties: Vec::new(), topic_filters }.into()
             };
             self.output.push(packet);
         }
@@ -219,7 +216,7 @@ impl Device {
         let socket = self.socket.expect("the packet came through it");
         let seen = &mut checks.history.devices[self.number];
         // If the device's permissions have changed in the meantime, it may have missed the retained messages.
-        if is_granted && !GROUPS.contains(&filter) && seen.user_changed <= sent_at {
+        if is_granted && seen.user_changed <= sent_at {
             seen.subscriptions.entry(filter).or_insert(Subscribed { at: revision, socket });
         }
     }

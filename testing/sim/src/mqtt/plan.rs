@@ -30,9 +30,6 @@ pub(super) const RETAINED: [(&str, QoS); 5] = [
 
 pub(super) const FILTERS: [&str; 7] = ["#", "a/#", "b/+", "+/x", "a/r1", "+/r2", "status/+"];
 
-/// The shared subscriptions. A device uses the position in this list, plus one, as the subscription identifier.
-pub(super) const GROUPS: [&str; 3] = ["$share/g/a/#", "$share/h/a/x", "$share/g/b/+"];
-
 /// A limit that no run reaches.
 pub(super) const UNLIMITED: usize = 1 << 30;
 
@@ -86,8 +83,6 @@ pub(super) struct Traits {
     pub(super) will_delay_s: u32,
     /// The MQTT Receive Maximum, or zero for no limit.
     pub(super) receive_max: u16,
-    /// Whether the device joins and leaves shared subscriptions.
-    pub(super) shares: bool,
     /// Whether the device disconnects permanently when the faults end.
     pub(super) dies: bool,
 }
@@ -128,9 +123,8 @@ impl Plan {
             user_bytes_max: UNLIMITED,
             queued_bytes_max: 64 << 20,
         };
-        let has_groups = rng.percent(50);
         Self {
-            devices: (0..rng.between(2, 5)).map(|_| Traits::new(rng, has_groups)).collect(),
+            devices: (0..rng.between(2, 5)).map(|_| Traits::new(rng)).collect(),
             faults,
             busy_ms: rng.between(3_000, 12_000),
             fault_pause_ms: rng.one_of(&[200, 600, 2_000]),
@@ -151,7 +145,7 @@ impl Plan {
 }
 
 impl Traits {
-    fn new(rng: &mut SeededRng, has_groups: bool) -> Self {
+    fn new(rng: &mut SeededRng) -> Self {
         let kind = rng.one_of(&[Kind::Stored, Kind::Stored, Kind::Passing, Kind::Fickle]);
         let is_v5 = kind == Kind::Fickle || rng.percent(60);
         let reliable = [QoS::AtLeastOnce, QoS::ExactlyOnce];
@@ -166,8 +160,6 @@ impl Traits {
             status_qos: rng.percent(80).then_some(status_qos),
             will_delay_s: if is_v5 { rng.one_of(&[0, 0, 1, 4]) } else { 0 },
             receive_max: if is_v5 { rng.one_of(&[0, 1, 3]) } else { 0 },
-            // The checkers recognize a shared message by its subscription identifier, which needs MQTT 5.
-            shares: has_groups && is_v5 && qos != QoS::AtMostOnce,
             dies: kind != Kind::Stored && rng.percent(40),
         }
     }

@@ -46,8 +46,6 @@ pub(super) struct ConnectTerms {
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,
     pub(super) limits: UserLimits,
-    /// Whether this connection may have stored a shared subscription.
-    pub(super) was_member: bool,
     /// Whether this connection resumed the session of an earlier connection.
     is_resumed: bool,
     /// The revision of the session record whose will message the store refused to publish. Only that will message is
@@ -80,7 +78,6 @@ impl ConnectTerms {
             expiry_s: connect.session_expiry_interval_secs,
             will: connect.last_will.map(|will| will_of(will, link)).transpose()?,
             limits,
-            was_member: false,
             is_resumed: false,
             refused_will: None,
             unretained_will: None,
@@ -91,7 +88,7 @@ impl ConnectTerms {
 
     /// Returns the session record to store, or `None` if the connection has neither a stored session nor a will
     /// message.
-    pub(super) fn record(&self, is_stored: bool, end: End) -> Option<SessionRecord> {
+    fn record(&self, is_stored: bool, end: End) -> Option<SessionRecord> {
         (is_stored || self.will.is_some()).then(|| SessionRecord {
             expiry_s: self.expiry_s,
             will: self.will.clone(),
@@ -237,7 +234,7 @@ impl Connection {
                 return self.refuse(Reason::QuotaExceeded, shared);
             }
         }
-        self.reserve(Reservation { usage, weight, ..Reservation::default() }, shared);
+        self.reserve(Reservation { usage, weight }, shared);
         let needs_room = usage.sessions > 0 || usage.bytes > 0;
         self.pending = Some(Pending::Connect { is_resumed, old_will });
         let request = Request::Change { who: self.link.who.clone(), txn, needs_room };
@@ -358,7 +355,7 @@ impl Connection {
                 .has_assigned_id
                 .then(|| self.link.session.client_id().into()),
             topic_alias_max: ALIASES_MAX,
-            shared_subscription_available: true,
+            shared_subscription_available: false,
             ..ConnectAck::default()
         };
         self.phase = Phase::Open;
@@ -377,13 +374,10 @@ impl Connection {
     /// expiry. The transaction does not use the user's permissions, because the login may no longer be valid.
     pub(super) fn end(&mut self, shared: &mut Shared) {
         let id = self.link.session.clone();
-        let mut then = Vec::new();
-        // Delete the finished assignments first. The router moves the remaining ones when it sees the member go.
-        self.outbound.delete_finished(&mut then);
-        then.push(records::delete(Range::Key(id.key(&SessionPart::Online))));
+        let mut then = vec![records::delete(Range::Key(id.key(&SessionPart::Online)))];
         let is_kept = self.outbound.is_stored() && self.terms.expiry_s > 0;
         // A session with further keys keeps its record, even with an expiry of zero, so that the router removes it.
-        match self.terms.record(self.outbound.is_stored() || self.terms.was_member, End::Now) {
+        match self.terms.record(self.outbound.is_stored(), End::Now) {
             Some(record) => then.push(records::put(id.key(&SessionPart::Record), &record)),
             None => then.push(records::delete(Range::Key(id.key(&SessionPart::Record)))),
         }

@@ -18,7 +18,7 @@ use crate::core::subscriptions::DeliveryTerms;
 use crate::core::topic;
 
 /// Returns whether the device's user may read a message, according to the most recently fetched permissions.
-pub(super) fn may_read(message: &Message, link: &Link, shared: &Shared) -> bool {
+fn may_read(message: &Message, link: &Link, shared: &Shared) -> bool {
     let key = || Range::Key(topic::key(shared.mirror.prefix(), &message.content.topic));
     link.is_allowed(|permissions| permissions.may_read(&key()))
 }

@@ -12,7 +12,6 @@ use rmqtt_codec::v5::{
 };
 
 use super::link::Link;
-use crate::core::io::Version;
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::topic;
 
@@ -70,12 +69,6 @@ impl Inbound {
             }
             Packet::Subscribe(mut subscribe) => {
                 subscribe.user_properties = Vec::new();
-                let mut filters = subscribe.topic_filters.iter();
-                let is_local_share =
-                    filters.any(|(it, options)| options.no_local && topic::is_shared(it));
-                if is_local_share && link.version == Version::V5 {
-                    return Err(Reason::ProtocolError);
-                }
                 let bytes = filter_bytes(subscribe.topic_filters.iter().map(|(filter, _)| filter))?;
                 (QueuedPacket::Subscribe(subscribe), bytes)
             }

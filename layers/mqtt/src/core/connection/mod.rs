@@ -8,7 +8,6 @@
 //! * `window`: the messages that wait for the device's acknowledgement.
 //! * `delivery`: builds the packets for a message.
 //! * `queue`: the messages from the feed.
-//! * `membership`: the messages of shared subscriptions.
 //! * `retained`: the retained messages that a SUBSCRIBE has requested.
 //! * `outbound`: chooses the next message for the device.
 //! * `inbound`: the packets received from the device.
@@ -18,7 +17,6 @@ mod link;
 mod window;
 mod delivery;
 mod queue;
-mod membership;
 mod retained;
 mod outbound;
 mod inbound;
@@ -40,7 +38,6 @@ use self::inbound::{Inbound, QueuedPacket};
 use self::link::Link;
 use self::outbound::Outbound;
 use self::publish::Batch;
-use self::queue::Queued;
 use self::subscribe::{Subscribing, Unsubscribing};
 use super::account::{AccountId, Charged, Reservation};
 use super::counts::Dropped;
@@ -178,7 +175,7 @@ impl Connection {
     /// age of that output. A healthy device can have much output for a moment, and a stalled one only a little.
     pub(crate) fn lag(&self, now: Moment) -> u64 {
         let bytes = self.outbound.queued_bytes() + self.link.unsent_bytes();
-        let queued_since = self.outbound.queue.front().map(|it| it.charged.arrived_at);
+        let queued_since = self.outbound.queue.front().map(|it| it.arrived_at);
         let since = queued_since.into_iter().chain(self.link.unsent_since).min();
         (bytes as u64).saturating_mul(1 + since.map_or(0, |since| now.since(since).0))
     }
@@ -272,11 +269,10 @@ impl Connection {
         }
     }
 
-    /// Offers a message from the feed that matches one of this connection's filters, or that the connection gets as a
-    /// member of `group`.
-    pub(crate) fn offer(&mut self, charged: Arc<Charged>, group: Option<Arc<str>>, work: &Work) {
+    /// Offers a message from the feed that matches one of this connection's filters.
+    pub(crate) fn offer(&mut self, charged: Arc<Charged>, work: &Work) {
         if self.link.is_open() {
-            self.outbound.offer(Queued { charged, group }, self.is_subscribing(), work);
+            self.outbound.offer(charged, self.is_subscribing(), work);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Chooses the next message to send to a device.
 //!
-//! Messages come from four sources: the queue that the feed fills, the message log, the retained messages, and the
-//! assignments of shared subscriptions. Each source is delivered in order. Retained messages are sent when the queue
-//! and the log have reached the revision of the SUBSCRIBE that requested them.
+//! Messages come from three sources: the queue that the feed fills, the message log, and the retained messages. Each
+//! source is delivered in order. Retained messages are sent when the queue and the log have reached the revision of
+//! the SUBSCRIBE that requested them.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -16,11 +16,10 @@ use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason};
 
 use super::delivery::{SendOutcome, packet_of, release};
 use super::link::{Link, UNSENT_BYTES_MAX, packet_bytes};
-use super::membership::Membership;
-use super::queue::{Queue, Queued};
+use super::queue::Queue;
 use super::retained::{self, Retained};
 use super::window::{Awaits, IN_FLIGHT_MAX, Source, Window};
-use crate::core::account::Charge;
+use crate::core::account::{Charge, Charged};
 use crate::core::io::{Failure, Reply};
 use crate::core::log::{Found, Search};
 use crate::core::message::Message;
@@ -49,7 +48,6 @@ pub(super) struct Outbound {
     /// reaches the front of the queue.
     pub(super) queue: Queue,
     pub(super) window: Window,
-    membership: Membership,
     /// The time at which to store the progress next.
     pub(super) store_at: Option<Moment>,
     /// The state for reading the message log, or `None` if the session ends with its connection.
@@ -89,7 +87,6 @@ impl Outbound {
             own: link.own,
             queue: Queue::new(Charge::new(shared.mirror.memory(), &account.memory)),
             window: Window::new(receive_max),
-            membership: Membership::default(),
             store_at: None,
             log: None,
         }
@@ -123,7 +120,6 @@ impl Outbound {
             ..Reader::default()
         }));
         self.window.resume(&sent, &session.unconfirmed);
-        self.membership.resume(shared.mirror.log.last());
         if self.subscriptions.retired().next().is_some() {
             self.store_soon(shared);
         }
@@ -175,9 +171,9 @@ impl Outbound {
 
     /// Queues a message from the feed. While a SUBSCRIBE is in flight, every offered message is queued, because it is
     /// not yet known which messages the new subscriptions cover.
-    pub(super) fn offer(&mut self, entry: Queued, is_subscribing: bool, work: &Work) {
+    pub(super) fn offer(&mut self, entry: Arc<Charged>, is_subscribing: bool, work: &Work) {
         let is_certain = self.is_stored() && !is_subscribing;
-        if !is_certain || self.terms_from_feed(&entry, work).is_some() {
+        if !is_certain || self.terms_from_feed(&entry.message, work).is_some() {
             self.queue.push(entry);
         }
     }
@@ -202,11 +198,7 @@ impl Outbound {
 
     /// Returns the delivery options for a message from the feed, or `None` if the message is not for this session or is
     /// delivered through the log.
-    fn terms_from_feed(&self, entry: &Queued, work: &Work) -> Option<DeliveryTerms> {
-        let message = &entry.charged.message;
-        if let Some(group) = &entry.group {
-            return self.subscriptions.shared_terms(message, group);
-        }
+    fn terms_from_feed(&self, message: &Message, work: &Work) -> Option<DeliveryTerms> {
         let terms = self.subscriptions.terms(message, self.own, work)?;
         (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
     }
@@ -218,7 +210,7 @@ impl Outbound {
 
     /// Returns whether the queue is non-empty and holds only QoS 0 messages, which the broker is allowed to drop.
     pub(super) fn waits_with_qos_0(&self) -> bool {
-        let has_qos_0 = |it: &Queued| it.charged.message.content.meta.qos == QoS::AtMostOnce;
+        let has_qos_0 = |it: &Arc<Charged>| it.message.content.meta.qos == QoS::AtMostOnce;
         self.queue.front().is_some() && (!self.relies_on_feed() || self.queue.iter().all(has_qos_0))
     }
 
@@ -237,8 +229,7 @@ impl Outbound {
         self.retained.retry_at = None;
         let has_log_work = self.log.as_ref().is_some_and(|log| !log.is_drained);
         let has_retained = self.retained.barrier().is_some() || self.window.has_unconfirmed();
-        let is_member = self.subscriptions.shared_filters().len() > 0;
-        let has_work = has_log_work || has_retained || is_member || self.queue.front().is_some();
+        let has_work = has_log_work || has_retained || self.queue.front().is_some();
         if !has_work || link.permissions(shared).is_none() {
             return;
         }
@@ -254,9 +245,7 @@ impl Outbound {
                 (_, _, None) => self.step_unconfirmed(link, shared),
                 _ => SendOutcome::Blocked,
             };
-            let assigned =
-                if is_member { self.step_assigned(link, shared) } else { SendOutcome::Empty };
-            if ![from_feed, from_log, retained, assigned].contains(&SendOutcome::Done) {
+            if ![from_feed, from_log, retained].contains(&SendOutcome::Done) {
                 return;
             }
             if shared.work.is_turn_over() {
@@ -277,13 +266,13 @@ impl Outbound {
         link: &mut Link,
         shared: &mut Shared,
     ) -> SendOutcome {
-        let is_due = |it: &&Queued| is_before(&it.charged.message, barrier);
+        let is_due = |it: &&Arc<Charged>| is_before(&it.message, barrier);
         let Some(entry) = self.queue.front().filter(is_due) else { return SendOutcome::Empty };
-        if let Some(terms) = self.terms_from_feed(entry, &shared.work) {
+        if let Some(terms) = self.terms_from_feed(&entry.message, &shared.work) {
             if terms.qos != QoS::AtMostOnce && !self.window.can_send(Source::Other) {
                 return SendOutcome::Blocked;
             }
-            let message = (&entry.charged.message, Some(&entry.charged));
+            let message = (&entry.message, Some(entry));
             if let Some(publish) = packet_of(message, terms, link, shared) {
                 self.send(publish, Source::Other, link, shared);
             }
@@ -403,27 +392,6 @@ impl Outbound {
         SendOutcome::Done
     }
 
-    fn step_assigned(&mut self, link: &mut Link, shared: &mut Shared) -> SendOutcome {
-        shared.work.spend(4 * LOOKUP_NS);
-        let outcome = match self.membership.next(&self.subscriptions, &self.window, link, shared) {
-            Ok((publish, source)) => {
-                self.send(publish, source, link, shared);
-                SendOutcome::Done
-            }
-            Err(outcome) => outcome,
-        };
-        self.schedule_deletions(shared);
-        outcome
-    }
-
-    fn schedule_deletions(&mut self, shared: &Shared) {
-        if self.membership.is_urgent() {
-            self.store_at = Some(shared.clock.now);
-        } else if self.membership.has_finished() {
-            self.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
-        }
-    }
-
     fn send(&mut self, mut publish: Publish, source: Source, link: &mut Link, shared: &mut Shared) {
         let qos = publish.qos;
         publish.packet_id = (qos != QoS::AtMostOnce).then(|| self.window.send(source, qos));
@@ -468,11 +436,8 @@ impl Outbound {
                 self.send_after_storing(release(id), link, shared);
             }
             Some(_) => {
-                match self.window.advance(id, Awaits::Nothing) {
-                    Source::Assignment(id) => self.membership.finish(id),
-                    _ => self.store_soon(shared),
-                }
-                self.schedule_deletions(shared);
+                self.window.advance(id, Awaits::Nothing);
+                self.store_soon(shared);
             }
             None if wants_release => {
                 let reason_code = PublishAck2Reason::PacketIdNotFound;
@@ -487,12 +452,6 @@ impl Outbound {
             }
             None => {}
         }
-    }
-
-    /// Adds the operations that delete the finished assignments. They must be part of the next transaction.
-    pub(super) fn delete_finished(&mut self, operations: &mut Vec<Operation>) {
-        let finished = self.membership.begin_deleting().iter();
-        operations.extend(finished.map(|id| records::delete(Range::Key(id.key()))));
     }
 
     /// Adds the operations that store the progress, with `received` as the ids of inbound QoS 2 messages. They must be
@@ -562,8 +521,6 @@ impl Outbound {
 
     /// Handles the end of a transaction, which may have stored the progress.
     pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut Shared) {
-        self.membership.end_deleting(is_committed);
-        self.schedule_deletions(shared);
         let Some(log) = &mut self.log else { return };
         let Some((position, count)) = log.storing.take() else { return };
         if !is_committed {

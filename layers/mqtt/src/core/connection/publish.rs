@@ -149,7 +149,6 @@ impl Connection {
         if is_due || batch.received.is_some() {
             let received = batch.received.as_ref().unwrap_or(&self.inbound.received);
             let received = received.iter().copied().collect();
-            self.outbound.delete_finished(&mut operations);
             self.outbound.store_progress(received, &mut operations, &self.link, shared);
         }
         if operations.is_empty() {

@@ -7,18 +7,11 @@ use crate::core::account::{Charge, Charged};
 use crate::core::work::{LOOKUP_NS, Work};
 
 /// The approximate memory used by one entry, excluding its message.
-const ENTRY_BYTES: usize = size_of::<Queued>();
-
-#[derive(Clone, Debug)]
-pub(super) struct Queued {
-    pub(super) charged: Arc<Charged>,
-    /// The group, if the connection gets the message as a member of a shared subscription.
-    pub(super) group: Option<Arc<str>>,
-}
+const ENTRY_BYTES: usize = size_of::<Arc<Charged>>();
 
 #[derive(Debug)]
 pub(super) struct Queue {
-    entries: VecDeque<Queued>,
+    entries: VecDeque<Arc<Charged>>,
     /// The size of the messages, including those that other connections also hold.
     bytes: usize,
     /// The memory of the entries themselves.
@@ -34,23 +27,23 @@ impl Queue {
         self.bytes
     }
 
-    pub(super) fn front(&self) -> Option<&Queued> {
+    pub(super) fn front(&self) -> Option<&Arc<Charged>> {
         self.entries.front()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Queued> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Charged>> {
         self.entries.iter()
     }
 
-    pub(super) fn push(&mut self, entry: Queued) {
-        self.bytes += entry.charged.message.content.bytes();
+    pub(super) fn push(&mut self, entry: Arc<Charged>) {
+        self.bytes += entry.message.content.bytes();
         self.entries.push_back(entry);
         self.charge.set(self.entries.len() * ENTRY_BYTES);
     }
 
     pub(super) fn pop(&mut self) {
         let Some(entry) = self.entries.pop_front() else { return };
-        self.bytes -= entry.charged.message.content.bytes();
+        self.bytes -= entry.message.content.bytes();
         if self.entries.is_empty() {
             assert_eq!(self.bytes, 0, "an empty queue is charged nothing");
             self.charge.set(0);

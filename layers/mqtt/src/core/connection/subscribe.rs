@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
-use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{
     Packet, RetainHandling, SubscribeAck, SubscribeAckReason as Reason, SubscriptionOptions,
     UnsubscribeAck, UnsubscribeAckReason,
@@ -21,7 +20,7 @@ use super::{Attempt, Connection, Pending};
 use crate::core::account::Reservation;
 use crate::core::filter_index::Shape;
 use crate::core::io::{Request, Requester};
-use crate::core::records::{self, End, SessionPart};
+use crate::core::records::{self, SessionPart};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
@@ -42,10 +41,6 @@ const SESSION_BYTES_MAX: usize = 16 << 20;
 const SHAPES_MAX: usize = 64;
 const LEVELS_MAX: usize = 24;
 
-/// The maximum number of groups of shared subscriptions, and the number at which a limited user cannot create more.
-const GROUPS_MAX: usize = 1_024;
-const USER_GROUPS_MAX: usize = 64;
-
 #[derive(Debug, Default)]
 pub(super) struct Subscribing {
     statuses: Vec<Reason>,
@@ -65,9 +60,6 @@ struct Totals {
     all: usize,
     memory_bytes: usize,
     shapes: BTreeSet<Shape>,
-    groups: usize,
-    /// The user's groups. They are counted when that is first necessary.
-    user_groups: Option<usize>,
     reservation: Reservation,
 }
 
@@ -122,7 +114,7 @@ impl Connection {
             self.subscribed(subscribing, Some(Revision(0)), shared);
             return Attempt::Begun;
         }
-        for filter in subscribing.granted.keys().filter(|it| !topic::is_shared(it)) {
+        for filter in subscribing.granted.keys() {
             shared.accounts.set_filter(&self.link.account, self.link.id, filter, true);
         }
         let operations = self.put_subscriptions(&subscribing);
@@ -130,7 +122,6 @@ impl Connection {
             self.pending = Some(Pending::Subscribe(subscribing));
             shared.call(Requester::Connection(self.link.id), Request::Revision);
         } else {
-            self.terms.was_member |= subscribing.granted.keys().any(|it| topic::is_shared(it));
             let needs_room = totals.reservation.usage.bytes > 0;
             let weight = weight_of(subscribing.granted.keys());
             self.reserve(Reservation { weight, ..totals.reservation }, shared);
@@ -150,8 +141,6 @@ impl Connection {
             all: subscriptions.len(),
             memory_bytes: subscriptions.bytes() + self.outbound.retained.bytes(),
             shapes: account.shapes.items().chain(stored_shapes).copied().collect(),
-            groups: shared.mirror.groups.iter().len(),
-            user_groups: None,
             reservation: Reservation::default(),
         }
     }
@@ -164,8 +153,7 @@ impl Connection {
         totals: &mut Totals,
         shared: &mut Shared,
     ) -> Result<(), Obstacle> {
-        let selecting = self.check_permission(filter, shared).map_err(Obstacle::Refused)?;
-        let is_shared = topic::is_shared(filter);
+        self.check_filter(filter, shared).map_err(Obstacle::Refused)?;
         let is_new = self.outbound.subscriptions.get(filter).is_none();
         let retires =
             subscription.continues.is_none() && self.outbound.retirement_of(filter).is_some();
@@ -186,35 +174,26 @@ impl Connection {
         if !self.has_memory_for(all, memory_bytes, shared) {
             return Err(Obstacle::Limit("the session or its user has too many".to_owned()));
         }
-        let shape = Shape::of(selecting).filter(|_| is_new);
-        if shape.is_some() && selecting.split('/').count() > LEVELS_MAX {
+        let shape = Shape::of(filter).filter(|_| is_new);
+        if shape.is_some() && filter.split('/').count() > LEVELS_MAX {
             return Err(Obstacle::Limit(format!(
                 "a filter with + has at most {LEVELS_MAX} levels"
             )));
         }
-        let new_shape = shape.filter(|it| !is_shared && !totals.shapes.contains(it));
+        let new_shape = shape.filter(|it| !totals.shapes.contains(it));
         if new_shape.is_some() && totals.shapes.len() >= SHAPES_MAX {
             return Err(Obstacle::Limit(format!(
                 "the user's filters already place + in {SHAPES_MAX} different ways"
             )));
         }
-        let is_new_group = is_shared && shared.mirror.groups.get(filter).is_none();
-        if is_new_group {
-            self.check_new_group(totals, shared)?;
-        }
         let mut reservation = totals.reservation;
-        if is_new && (is_shared || self.outbound.is_stored()) {
+        if is_new && self.outbound.is_stored() {
             reservation.usage.bytes += bytes;
             match self.room_for(reservation.usage, shared) {
                 Room::Available => {}
                 Room::Reserved => return Err(Obstacle::Undecided),
                 Room::Exceeded(why) => return Err(Obstacle::Limit(why)),
             }
-            // The account counts a shape as soon as it is granted, but a group only when the mirror shows it.
-            if is_new_group && shared.accounts.of(&self.link.account).reserved.groups > 0 {
-                return Err(Obstacle::Undecided);
-            }
-            reservation.groups += usize::from(is_new_group);
         }
         totals.current = current;
         totals.all = all;
@@ -224,37 +203,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks whether the user may subscribe to a filter. Returns the part of the filter that selects topics.
-    fn check_permission<'a>(&self, filter: &'a str, shared: &Shared) -> Result<&'a str, Reason> {
-        let prefix = shared.mirror.prefix();
-        if !topic::is_shared(filter) {
-            let keys = topic::keys(prefix, filter);
-            let is_allowed =
-                self.link.is_allowed(|it| it.any(|to| to.read && to.keys.overlaps(&keys)));
-            return if is_allowed { Ok(filter) } else { Err(Reason::NotAuthorized) };
+    /// Checks that the filter is not a shared subscription, and that the user may read some of its topics.
+    fn check_filter(&self, filter: &str, shared: &Shared) -> Result<(), Reason> {
+        if topic::is_shared(filter) {
+            return Err(Reason::SharedSubscriptionNotSupported);
         }
-        let inner = topic::shared_filter(filter).ok_or(Reason::TopicFilterInvalid)?;
-        let keys = topic::keys_of_group(prefix, filter);
-        if self.link.is_allowed(|it| it.may_read(&keys)) {
-            Ok(inner)
-        } else {
-            Err(Reason::NotAuthorized)
-        }
-    }
-
-    fn check_new_group(&self, totals: &mut Totals, shared: &Shared) -> Result<(), Obstacle> {
-        let added = totals.reservation.groups;
-        if totals.groups + added >= GROUPS_MAX {
-            return Err(Obstacle::Limit(format!(
-                "the broker already has {GROUPS_MAX} shared groups"
-            )));
-        }
-        let count = || shared.mirror.groups.count_of_user(&self.link.session, &shared.work);
-        let of_user = *totals.user_groups.get_or_insert_with(count) + added;
-        if self.link.who.is_limited() && of_user >= USER_GROUPS_MAX {
-            return Err(Obstacle::Limit(format!("the user is in {USER_GROUPS_MAX} shared groups")));
-        }
-        Ok(())
+        let keys = topic::keys(shared.mirror.prefix(), filter);
+        let is_allowed = self.link.is_allowed(|it| it.any(|to| to.read && to.keys.overlaps(&keys)));
+        if is_allowed { Ok(()) } else { Err(Reason::NotAuthorized) }
     }
 
     /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
@@ -268,29 +224,15 @@ impl Connection {
         !self.link.who.is_limited() || self.terms.share.get_or_insert_with(budget).grow_to(bytes)
     }
 
-    /// Returns the operations that store the granted subscriptions. A session that ends with its connection stores
-    /// only its shared subscriptions.
+    /// Returns the operations that store the granted subscriptions, if the session outlives its connection.
     fn put_subscriptions(&self, subscribing: &Subscribing) -> Vec<Operation> {
-        let session = &self.link.session;
-        let is_stored = self.outbound.is_stored();
         let mut operations = Vec::new();
-        for (filter, subscription) in &subscribing.granted {
+        for (filter, subscription) in subscribing.granted.iter().filter(|_| self.outbound.is_stored()) {
             if subscription.continues.is_none() {
                 operations.extend(self.put_retired(filter));
             }
-            if is_stored || topic::is_shared(filter) {
-                let key = session.key(&SessionPart::Subscription(filter));
-                operations.push(records::put(key, subscription));
-            }
-            // This follows the subscription. A feed can stop between the two, and the group would look deserted.
-            if topic::is_shared(filter) {
-                operations.push(records::put(records::group_key(filter), session));
-            }
-        }
-        // If this gateway dies, the record makes the router remove the member.
-        let needs_record = !is_stored && self.terms.will.is_none() && !operations.is_empty();
-        if let Some(record) = self.terms.record(true, End::NotYet).filter(|_| needs_record) {
-            operations.insert(0, records::put(session.key(&SessionPart::Record), &record));
+            let key = self.link.session.key(&SessionPart::Subscription(filter));
+            operations.push(records::put(key, subscription));
         }
         operations
     }
@@ -305,8 +247,6 @@ impl Connection {
 
     fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
         let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
-        let is_shared = topic::is_shared(filter);
-        let qos = if is_shared { qos.min(QoS::AtLeastOnce) } else { qos };
         let old = self.outbound.subscriptions.get(filter);
         // The messages that wait for a stored session keep their QoS. A new QoS therefore starts a new subscription,
         // and the old one is retired.
@@ -317,7 +257,6 @@ impl Connection {
             retain_as_published,
             id: None,
             sends_retained: match retain_handling {
-                _ if is_shared => false,
                 RetainHandling::AtSubscribe => true,
                 RetainHandling::AtSubscribeNew => old.is_none(),
                 RetainHandling::NoAtSubscribe => false,
@@ -389,10 +328,7 @@ impl Connection {
         }
         self.inbound.unsubscribed.append(&mut statuses);
         let mut operations = Vec::new();
-        if removed.iter().any(|filter| topic::is_shared(filter)) {
-            self.outbound.delete_finished(&mut operations);
-        }
-        for filter in removed.iter().filter(|it| self.outbound.is_stored() || topic::is_shared(it))
+        for filter in removed.iter().filter(|_| self.outbound.is_stored())
         {
             operations.extend(self.put_retired(filter));
             let key = self.link.session.key(&SessionPart::Subscription(filter));

@@ -1,15 +1,14 @@
 //! The unacknowledged messages to a device, and their packet ids.
 //!
 //! The packet id of a logged message is derived from its number in the log, so every gateway sends the message with the
-//! same id. All other messages of a stored session use a separate range of ids. Within that range, the id of an
-//! assigned message is derived from the number of its assignment.
+//! same id. All other messages of a stored session use a separate range of ids.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU16;
 
 use rmqtt_codec::types::QoS;
 
-use crate::core::records::{AssignmentId, Sent, Unconfirmed};
+use crate::core::records::{Sent, Unconfirmed};
 
 /// The maximum number of messages that wait for a device's acknowledgement. The device may request a lower limit.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
@@ -34,7 +33,6 @@ pub(super) enum Awaits {
 pub(super) enum Source {
     /// The message has this number in the log.
     Log(u64),
-    Assignment(AssignmentId),
     /// A retained message with this [fingerprint](Unconfirmed).
     Retained(u64),
     /// A message from the feed, or one that is no longer known.
@@ -137,7 +135,6 @@ impl Window {
                 Source::Log(number) => {
                     self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
                 }
-                Source::Assignment(id) => !self.is_in_use(assigned_id(id)),
                 Source::Retained(_) | Source::Other => true,
             }
     }
@@ -165,7 +162,6 @@ impl Window {
                 self.last_sent = number;
                 (number.wrapping_sub(1) % u64::from(LOGGED_IDS)) as u16 + 1
             }
-            (Source::Assignment(id), _) => assigned_id(id),
             (_, Some(at)) => self.unconfirmed.remove(at).id.get(),
             (_, None) => self.next_own_id(),
         };
@@ -204,13 +200,12 @@ impl Window {
         sent.or_else(|| is_earlier().then_some(Awaits::Nothing))
     }
 
-    /// Sets the packet that the in-flight message with this id waits for next. Returns the message's source.
-    pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) -> Source {
+    /// Sets the packet that the in-flight message with this id waits for next.
+    pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) {
         let flight = self.flights.iter_mut().find(|flight| flight.id == id);
         let flight = flight.expect("the caller has looked");
         assert!(flight.awaits != Awaits::Nothing, "a message is acknowledged only once");
         flight.awaits = awaits;
-        let source = flight.source;
         if awaits == Awaits::Nothing {
             self.unacknowledged -= 1;
             while self.flights.pop_front_if(|first| first.awaits == Awaits::Nothing).is_some() {}
@@ -220,7 +215,6 @@ impl Window {
                 "open flights are counted"
             );
         }
-        source
     }
 
     fn open_flights(&self) -> impl Iterator<Item = &Flight> {
@@ -280,8 +274,4 @@ impl Flight {
     fn number(&self) -> Option<u64> {
         if let Source::Log(number) = self.source { Some(number) } else { None }
     }
-}
-
-fn assigned_id(id: AssignmentId) -> u16 {
-    LOGGED_IDS + 1 + (id.number % u64::from(u16::MAX - LOGGED_IDS)) as u16
 }

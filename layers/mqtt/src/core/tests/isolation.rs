@@ -2,14 +2,12 @@
 
 use std::num::NonZeroU16;
 
-use quorate_protocol::command::{Command, Operation, Put, Range, Txn, WatchPosition, WatchScope};
-use quorate_protocol::ids::Revision;
+use quorate_protocol::command::{Command, Operation, Put, Range, Txn};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Subscribe, SubscriptionOptions};
 
 use super::rig::Rig;
-use crate::core::groups::SLOTS;
-use crate::core::{ConnectionId, Input, Request};
+use crate::core::{ConnectionId, Request};
 
 /// Runs script commands, and returns their output.
 fn run(rig: &mut Rig, commands: &str) -> String {
@@ -143,78 +141,7 @@ fn a_router_that_is_far_behind_stops_only_those_who_publish_much_even_if_they_re
 }
 
 #[test]
-fn a_group_takes_neither_earlier_messages_nor_more_than_its_slots() {
-    let mut rig = two_users();
-    run(&mut rig, "connect bad g1 user=bad expiry=600\nsubscribe bad bad qos=1\nhold g1 router");
-    run(&mut rig, "publish bad bad x qos=1 count=100");
-    subscribe_all(&mut rig, (0..64).map(|it| format!("$share/g{it}/bad")));
-    assert!(!run(&mut rig, "wait 1\nrelease g1 router").contains("assignment"));
-    run(&mut rig, "publish bad bad x qos=1 count=100");
-    let groups = &rig.gateways["g1"].broker.mirror().groups;
-    assert_eq!(groups.of_messages(0..=u64::MAX).count(), 64 * SLOTS);
-}
-
-#[test]
-fn a_long_backlog_of_the_parent_topic_waits_for_its_reader_and_stops_no_other_member() {
-    let mut rig = Rig::default();
-    run(&mut rig, "users narrow wide\nallow narrow \"a/\"\nallow wide a\nstart g1");
-    for name in ["narrow", "wide"] {
-        run(&mut rig, &format!("connect {name} g1 user={name} expiry=600"));
-        run(&mut rig, &format!("subscribe {name} \"$share/g/a/#\" qos=1"));
-    }
-    run(&mut rig, "drop wide");
-    for _ in 0..300 {
-        put_all(&mut rig, ["a".to_owned()].into_iter());
-    }
-    let output = run(&mut rig, "put \"mqtt/a/1\" passes\nwait 5000");
-    assert!(output.contains("narrow: PUBLISH a/1") && !output.contains("to nobody"), "{output}");
-    let backlog = |rig: &Rig| rig.gateways["g1"].broker.mirror().backlogs()["$share/g/a/#"].0;
-    assert_eq!(backlog(&rig), 300);
-    let output = run(&mut rig, "connect wide g1 user=wide expiry=600");
-    assert_eq!((output.matches("wide: PUBLISH a ").count(), backlog(&rig)), (SLOTS, 300 - SLOTS));
-    let output = run(&mut rig, "unsubscribe wide \"$share/g/a/#\"\nwait 5000\ndropped g1");
-    assert!(output.contains("no_member 300"), "{output}");
-    assert_eq!(backlog(&rig), 0);
-}
-
-#[test]
-fn a_backlog_is_spread_and_returned_messages_come_first() {
-    let mut rig = Rig::default();
-    run(&mut rig, "start g1");
-    for name in ["a", "b", "c"] {
-        run(
-            &mut rig,
-            &format!(
-                "connect {name} g1 expiry=600\nsubscribe {name} \"$share/g/#\" qos=1\ndrop {name}"
-            ),
-        );
-    }
-    put_all(&mut rig, (0..300).map(|it| format!("job/{it}")));
-    assert!(!run(&mut rig, "wait 1000").contains("assignment"));
-    for name in ["a", "b"] {
-        let output = run(&mut rig, &format!("connect {name} g1 expiry=600"));
-        assert_eq!(output.matches("PUBLISH").count(), SLOTS);
-    }
-    let left = 300 - 2 * SLOTS;
-    assert_eq!(rig.gateways["g1"].broker.mirror().backlogs()["$share/g/#"], (left, left));
-    assert_eq!(run(&mut rig, "unsubscribe a \"$share/g/#\"").matches("to nobody").count(), SLOTS);
-    let output = run(&mut rig, "connect c g1 expiry=600");
-    assert!(output.contains("c: PUBLISH job/0 ") && !output.contains("position $"), "{output}");
-}
-
-#[test]
-fn the_many_groups_of_one_user_do_not_delay_the_group_of_another() {
-    let mut rig = two_users();
-    run(&mut rig, "subscribe good \"$share/g/good\" qos=1\nconnect bad g1 user=bad");
-    subscribe_all(&mut rig, (0..64).map(|it| format!("$share/g{it}/bad/#")));
-    run(&mut rig, "wait 1");
-    put_all(&mut rig, (0..100).map(|it| format!("bad/{it}")).chain(["good".to_owned()]));
-    let output = run(&mut rig, "wait 1");
-    assert_eq!(output.split_once(" to good").unwrap().0.matches(" to bad").count(), SLOTS);
-}
-
-#[test]
-fn a_user_has_a_bounded_number_of_shapes_and_groups() {
+fn a_user_has_a_bounded_number_of_shapes() {
     let mut rig = Rig::default();
     run(&mut rig, "users bad\nallow bad \"\"\nstart g1");
     let mut granted = |name: &str, filters: Vec<String>| {
@@ -228,9 +155,7 @@ fn a_user_has_a_bounded_number_of_shapes_and_groups() {
     };
     assert_eq!(granted("a", (1..=40).map(shape).collect()), 40);
     assert_eq!(granted("b", (31..=100).map(shape).collect()), 34);
-    assert_eq!(granted("c", (0..100).map(|it| format!("$share/g{it}/a")).collect()), 64);
-    assert_eq!(granted("d", (60..100).map(|it| format!("$share/g{it}/a")).collect()), 4);
-    assert_eq!(granted("e", vec![format!("+{}", "/a".repeat(24))]), 0);
+    assert_eq!(granted("c", vec![format!("+{}", "/a".repeat(24))]), 0);
 }
 
 #[test]
@@ -251,7 +176,7 @@ fn sessions_that_end_together_cause_one_range_operation_at_a_time() {
         run(&mut rig, &format!("connect b{number} g1 user=bad expiry={}", number % 2));
         subscribe_all(
             &mut rig,
-            (0..10 * number).map(|it| format!("bad/{it}")).chain(["$share/g/bad".into()]),
+            (0..10 * number).map(|it| format!("bad/{it}")),
         );
         drops += &format!("drop b{number}\n");
     }
@@ -280,7 +205,7 @@ fn a_user_cannot_change_subscriptions_faster_than_the_feed_applies_them() {
 fn the_wills_of_one_user_neither_flood_the_router_nor_delay_those_of_others() {
     let mut rig = two_users();
     run(&mut rig, "connect holder g1 user=bad expiry=600");
-    subscribe_all(&mut rig, (0..64).map(|it| format!("$share/g{it}/bad")));
+    subscribe_all(&mut rig, ["bad".to_owned()].into_iter());
     run(&mut rig, "wait 1\ndrop holder\nconnect other g1 user=good will=good");
     let mut drops = String::new();
     for number in 0..100 {
@@ -293,57 +218,4 @@ fn the_wills_of_one_user_neither_flood_the_router_nor_delay_those_of_others() {
     let before_neighbour = output.split_once("other is gone").unwrap().0;
     assert!(before_neighbour.matches("put mqtt/bad").count() < 20);
     assert_eq!(output.matches("put mqtt/bad").count(), 100);
-}
-
-#[test]
-fn an_eviction_records_the_loss_of_a_message_that_a_group_has_not_pulled() {
-    let mut rig = Rig::default();
-    run(&mut rig, "start g1\nconnect m g1\nsubscribe m \"$share/g/a\" qos=1\nlimits g1 bytes=100");
-    run(&mut rig, "hold g1 router\nput \"mqtt/a\" 1\nhold g1 feed");
-    let after = WatchPosition { revision: rig.store.revision(), changes: 0 };
-    run(&mut rig, "release g1 router");
-    // The feed delivers the logged message, and stops before the head.
-    let watched = (&Range::all(), WatchScope::Layers);
-    let (mut changes, _) = rig.store.changes_after(after, watched, usize::MAX).unwrap();
-    changes.truncate(1);
-    rig.give(
-        "g1",
-        Input::Changes { changes, through: after.revision, access_changed: Revision(0) },
-    );
-    rig.step();
-    let output = run(&mut rig, "release g1 feed");
-    assert!(output.contains("lost m") && output.contains("cut=1"), "{output}");
-}
-
-#[test]
-fn the_backlog_of_one_member_does_not_evict_a_returned_message_of_its_group() {
-    let mut rig = two_users();
-    run(&mut rig, "allow bad job\nallow good job\nlimits g1 bytes=20000");
-    for (name, user) in [("a", "bad"), ("b", "good"), ("c", "good")] {
-        run(&mut rig, &format!("connect {name} g1 user={user} expiry=600"));
-        run(&mut rig, &format!("subscribe {name} \"$share/g/job/1\" qos=1"));
-    }
-    run(&mut rig, "subscribe a \"job/own/+\" qos=1\ndrop a\ndrop b\nput \"mqtt/job/1\" v");
-    assert!(run(&mut rig, "unsubscribe c \"$share/g/job/1\"").contains("to nobody"));
-    put_all(&mut rig, (0..200).map(|it| format!("job/own/{it}")));
-    let output = run(&mut rig, "wait 5000\nconnect b g1 user=good expiry=600");
-    assert!(rig.gateways["g1"].broker.mirror().log_size().0 < 100);
-    assert!(output.contains("b: PUBLISH job/1"), "{output}");
-}
-
-#[test]
-fn the_assignments_of_one_user_are_bounded_and_evict_nothing() {
-    let mut rig = two_users();
-    run(&mut rig, "allow bad job\nallow good job\nlimits g1 bytes=1000000");
-    run(&mut rig, "connect b g1 user=good expiry=600\nsubscribe b \"job/+\" qos=1\ndrop b");
-    for name in ["x", "y"] {
-        run(&mut rig, &format!("connect {name} g1 user=bad"));
-        subscribe_all(&mut rig, (0..64).map(|it| format!("$share/{it:0900}/job/+")));
-        rig.settle();
-    }
-    put_all(&mut rig, (0..2 * SLOTS).map(|it| format!("job/{it}")));
-    let output = run(&mut rig, "wait 1000\nconnect b g1 user=good expiry=600");
-    assert_eq!(output.matches("b: PUBLISH").count(), 2 * SLOTS);
-    let assigned = rig.gateways["g1"].broker.mirror().groups.of_messages(0..=u64::MAX).count();
-    assert!((3_000..3_700).contains(&assigned), "{assigned} of {}", 64 * 2 * SLOTS);
 }

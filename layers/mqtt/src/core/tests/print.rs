@@ -5,7 +5,7 @@ use quorate_protocol::exact;
 use rmqtt_codec::v5::Packet;
 
 use crate::core::records::{
-    Assignment, GroupPosition, Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
+    Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
 };
 
 pub(super) fn packet(packet: &Packet) -> String {
@@ -55,25 +55,8 @@ pub(super) fn change(change: &KeyChange) -> Option<String> {
             return (cut + gaps > 0).then_some(text);
         }
         Some(ParsedKey::Prefix) => return None,
-        Some(ParsedKey::Group(name)) => (format!("group {name}"), None),
-        Some(ParsedKey::Position(name)) => (
-            format!("position {name}"),
-            bytes.and_then(exact::decode).map(|GroupPosition { main, parent }| {
-                match main == parent {
-                    true => format!(" {main}"),
-                    false => format!(" {main} parent={parent}"),
-                }
-            }),
-        ),
         Some(ParsedKey::Router) => ("router".to_owned(), None),
         Some(ParsedKey::Logged(number)) => (format!("log {number}"), None),
-        Some(ParsedKey::Assigned(id)) => {
-            let assignment = bytes.and_then(exact::decode::<Assignment>);
-            let member = assignment.map(|it| {
-                format!(" to {}", it.member.as_ref().map_or("nobody", |it| it.client_id()))
-            });
-            (format!("assignment {} of {}", id.number, id.message), member)
-        }
         Some(ParsedKey::Session(id, part)) => {
             let id = format!("{id:?}");
             let id = id.trim_start_matches('/');

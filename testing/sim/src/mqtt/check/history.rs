@@ -12,7 +12,7 @@ use quorate_protocol::time::Timestamp;
 use rmqtt_codec::types::QoS;
 
 use super::losses::Losses;
-use crate::mqtt::plan::{Fault, GROUPS, PREFIX, Plan, Traits, UNLIMITED};
+use crate::mqtt::plan::{Fault, PREFIX, Plan, Traits, UNLIMITED};
 
 pub(crate) struct History {
     /// All messages, in the order of the store.
@@ -26,7 +26,6 @@ pub(crate) struct History {
     pub(crate) devices: Vec<Seen>,
     /// The connections, by socket id.
     pub(crate) connections: BTreeMap<u64, Connection>,
-    pub(super) groups: [Group; GROUPS.len()],
     pub(super) losses: Losses,
     pub(super) skew_ms: u64,
     pub(super) may_be_full: bool,
@@ -86,30 +85,6 @@ pub(crate) struct Connection {
     pub(crate) has_said_goodbye: bool,
 }
 
-/// The checkers' record of one group.
-#[derive(Default)]
-pub(super) struct Group {
-    /// The members, each with the revision at which it joined.
-    pub(super) members: BTreeMap<usize, Revision>,
-    /// The group has had a member since this revision.
-    pub(super) since: Revision,
-    /// The number of times that members have received each message.
-    pub(super) received: BTreeMap<String, usize>,
-}
-
-impl Group {
-    fn set_member(&mut self, device: usize, is_member: bool, revision: Revision) {
-        if self.members.is_empty() {
-            self.since = revision;
-        }
-        if is_member {
-            self.members.entry(device).or_insert(revision);
-        } else {
-            self.members.remove(&device);
-        }
-    }
-}
-
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
         let seen = |traits: &Traits| Seen {
@@ -133,7 +108,6 @@ impl History {
             authors: BTreeMap::new(),
             devices: plan.devices.iter().map(seen).collect(),
             connections: BTreeMap::new(),
-            groups: Default::default(),
             losses: Losses::default(),
             skew_ms: plan.skew_ms,
             may_be_full: plan.has(Fault::FillStore),
@@ -149,9 +123,6 @@ impl History {
             let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
             if part == SessionPart::Online {
                 self.note_online(device, change, by_lease);
-            }
-            if let Some(at) = GROUPS.iter().position(|it| part == SessionPart::Subscription(it)) {
-                self.groups[at].set_member(device, change.item.is_some(), change.revision);
             }
         }
         let topic = topic::of_key(PREFIX, &change.key)?.to_owned();

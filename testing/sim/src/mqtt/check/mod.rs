@@ -4,7 +4,7 @@
 //! Each non-empty payload starts with a message name that is unique in the run.
 //!
 //! * `losses`, `history`: the record of the run.
-//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `groups`, `rest`: one guarantee each.
+//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `rest`: one guarantee each.
 
 mod losses;
 mod history;
@@ -14,7 +14,6 @@ mod once;
 mod retained;
 mod wills;
 mod permissions;
-mod groups;
 mod rest;
 
 use quorate_mqtt::core::Mirror;
@@ -70,11 +69,6 @@ impl Checks {
             permissions::delivered(&self.history, device, &name, &publish.topic),
         );
         self.judge("delivery", delivery::was_published(&self.history, &name, &publish.topic));
-        if let Some(id) = publish.properties.as_ref().and_then(|it| it.subscription_ids.first()) {
-            let group = id.get() as usize - 1;
-            let verdict = groups::delivered(&mut self.history, group, &name, publish.qos);
-            return self.judge("groups", verdict);
-        }
         if !publish.retain && !name.is_empty() {
             self.judge("once", once::delivered(&self.history, device, &name, publish.qos));
             let verdict = order::delivered(&mut self.history, device, &name, publish.qos);
@@ -99,10 +93,6 @@ impl Checks {
         self.judge("retained", retained::current(&self.history));
         if head.cut > 0 || head.gaps > 0 {
             figures.count("run with a reported loss");
-        }
-        match groups::complete(&self.history) {
-            Ok(due) => (0..due).for_each(|_| figures.count("message due for a group")),
-            Err(what) => self.judge("groups", Err(what)),
         }
         self.judge("wills", wills::complete(&self.history));
         self.judge("rest", rest::nothing_is_left(&self.history, &state));
