@@ -365,7 +365,7 @@ pub(crate) struct Start {
     #[arg(value_parser = value_parser!(u32).range(0..=i64::from(NODES_MAX)))]
     pub(crate) observers: Option<u32>,
     /// The number of shards, each of which is a separate cluster. The first shard owns all keys until you run `quorate
-    /// shard move` or `quorate shard balance` [default: the same as in the previous run, or 1]
+    /// shard move` [default: the same as in the previous run, or 1]
     #[arg(long, env = "QUORATE_SHARDS", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
     pub(crate) shards: Option<u32>,

@@ -151,8 +151,7 @@ impl Shards {
             && map.owners.iter().all(|(_, owner)| owner.shard == ShardId::FIRST)
         {
             print_message(&format!(
-                "shard 1 owns all keys; distribute them with `quorate shard move {} --prefix PREFIX` \
-                 or `quorate shard balance`",
+                "shard 1 owns all keys; distribute them with `quorate shard move {} --prefix PREFIX`",
                 second.0
             ));
         }

@@ -66,7 +66,7 @@ pub(crate) fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usiz
 }
 
 #[test]
-fn an_operator_adds_fills_balances_and_removes_shards() {
+fn an_operator_adds_fills_and_removes_shards() {
     let mut cluster = Cluster::apart(4, 1);
     bad_shards_are_refused(&mut cluster);
     expect(&add(&cluster, 2), 0, "added shard 2");
@@ -84,15 +84,6 @@ fn an_operator_adds_fills_balances_and_removes_shards() {
     assert_eq!(cluster.run_ok(&["shard", "of", "b/019"]), "3\n");
     assert!(cluster.run_ok(&["shard", "list"]).contains("a/090..b/020"));
     expect(&run(&cluster, "shard move 9 --prefix a/"), 3, "the shards are 1, 2, 3");
-
-    let plan = json(&cluster, "shard balance");
-    assert!(plan["carried_out"] == false && plan["moves"][0]["to"] == 3, "{plan}");
-    assert_eq!(column(&cluster, "keys"), json!([190, 80, 30]));
-    assert_eq!(json(&cluster, "shard balance --yes")["moves"], plan["moves"]);
-    for keys in column(&cluster, "keys").as_array().unwrap() {
-        assert!((80..=120).contains(&keys.as_u64().unwrap()), "{keys} after {plan}");
-    }
-    assert_eq!(json(&cluster, "shard balance")["moves"], json!([]));
 
     expect(&run(&cluster, "shard remove 1"), 3, "cannot be removed");
     expect(&run(&cluster, "shard remove 3"), 0, "removed shard 3");

@@ -62,7 +62,7 @@ pub(super) async fn add(
         Entered::Added(id) => {
             let note = format!(
                 "added {id}, which owns no keys yet; move keys to it with `quorate shard move {} \
-                 --prefix PREFIX` or `quorate shard balance`",
+                 --prefix PREFIX`",
                 id.0
             );
             (id, true, note)

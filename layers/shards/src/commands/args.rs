@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use quorate_client::router::ShardId;
 
 /// The end of `quorate shard --help`.
@@ -10,7 +10,6 @@ pub const EXAMPLES: &str = "Examples:
   quorate shard add 10.0.0.4,10.0.0.5,10.0.0.6
   quorate shard move 2 --prefix orders/
   quorate shard list
-  quorate shard balance
 
 To try it on this machine: quorate up --shards 3";
 
@@ -56,18 +55,6 @@ pub enum ShardCommand {
         /// Stop only the moves from or to this shard
         #[arg(value_parser = parse_id)]
         shard: Option<ShardId>,
-    },
-    /// Print a plan of moves that balances the shards, and run it after confirmation
-    #[command(
-        after_help = "Examples:\n  quorate shard balance\n  quorate shard balance --by load --yes"
-    )]
-    Balance {
-        /// The measure to balance
-        #[arg(long, env = "QUORATE_BY", value_name = "WHAT", default_value = "size")]
-        by: Measure,
-        /// Run the plan without asking for confirmation
-        #[arg(long)]
-        yes: bool,
     },
     /// Move all keys off a shard, and remove it from the shard map
     Remove {
@@ -126,14 +113,6 @@ pub struct MovedKeys {
     /// The end of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Measure {
-    /// The memory used by the keys
-    Size,
-    /// Requests per second, assuming that they are spread evenly over the keys of a shard
-    Load,
 }
 
 /// Parses the number of a shard.

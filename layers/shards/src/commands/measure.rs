@@ -1,12 +1,11 @@
 //! Counts the keys and bytes of a range, and the requests of a shard.
 
-use std::ops::{AddAssign, ControlFlow};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_admin::Operator;
 use quorate_client::router::command::{
-    Get, GetResult, Item, Operation, OperationResult, Range, Txn,
+    Get, GetResult, Operation, OperationResult, Range, Txn,
 };
 use quorate_client::router::{Level, ReadOptions, Router};
 use quorate_protocol::metrics::Histogram;
@@ -20,27 +19,6 @@ const PAGE_BYTES: u32 = 1 << 20;
 /// The overhead that the store counts for each key, in addition to its bytes.
 const RECORD_BYTES: u64 = 200;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Size {
-    pub(super) keys: u64,
-    /// The size as the store accounts for it.
-    pub(super) bytes: u64,
-}
-
-impl Size {
-    pub(super) fn of(item: &Item) -> Self {
-        let bytes = item.key.len() + item.value.len() + item.headers.len();
-        Self { keys: 1, bytes: bytes as u64 + RECORD_BYTES }
-    }
-}
-
-impl AddAssign for Size {
-    fn add_assign(&mut self, other: Self) {
-        self.keys += other.keys;
-        self.bytes += other.bytes;
-    }
-}
-
 /// Requests per second, at all nodes of a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
@@ -48,12 +26,12 @@ pub(super) struct Load {
     pub(super) writes: u64,
 }
 
-/// Reads pages until `each` breaks. Each page is read at its own revision, so the scan needs no history and is not
+/// Reads all pages of a range. Each page is read at its own revision, so the scan needs no history and is not
 /// blocked by locks.
 async fn read_pages(
     reader: &Router,
     mut get: Get,
-    mut each: impl FnMut(&GetResult) -> ControlFlow<()>,
+    mut each: impl FnMut(&GetResult),
 ) -> Result<(), Failure> {
     get.bytes_max = Some(PAGE_BYTES);
     loop {
@@ -62,36 +40,24 @@ async fn read_pages(
         let Some(OperationResult::Get(page)) = found.result.results.pop() else {
             return Err(Failure::unavailable("the response does not match the request"));
         };
-        match (each(&page), page.next) {
-            (ControlFlow::Continue(()), Some(next)) => {
-                get.range = Range::Span(next, get.range.end());
-            }
-            _ => return Ok(()),
-        }
+        each(&page);
+        let Some(next) = page.next else { return Ok(()) };
+        get.range = Range::Span(next, get.range.end());
     }
 }
 
-/// Reads the keys of a range with their values, until `each` breaks.
-pub(super) async fn scan(
-    reader: &Router,
-    range: &Range,
-    mut each: impl FnMut(&Item) -> ControlFlow<()>,
-) -> Result<(), Failure> {
-    read_pages(reader, Get::of(range.clone()), |page| page.items.iter().try_for_each(&mut each))
-        .await
-}
-
-/// Returns the total size of the ranges. This reads all of their values.
-pub(super) async fn size(reader: &Router, ranges: &[Range]) -> Result<Size, Failure> {
-    let mut size = Size::default();
+/// Returns the size of the ranges, as the store accounts for it. This reads all of their values.
+pub(super) async fn bytes(reader: &Router, ranges: &[Range]) -> Result<u64, Failure> {
+    let mut bytes = 0;
     for range in ranges {
-        let add = |item: &Item| {
-            size += Size::of(item);
-            ControlFlow::Continue(())
+        let add = |page: &GetResult| {
+            for item in &page.items {
+                bytes += (item.key.len() + item.value.len() + item.headers.len()) as u64 + RECORD_BYTES;
+            }
         };
-        scan(reader, range, add).await?;
+        read_pages(reader, Get::of(range.clone()), add).await?;
     }
-    Ok(size)
+    Ok(bytes)
 }
 
 /// Returns the number of keys in the ranges. The count is only for display, so a range that has just moved is skipped.
@@ -99,10 +65,7 @@ pub(super) async fn count(reader: &Router, ranges: &[Range]) -> u64 {
     let mut keys = 0;
     for range in ranges {
         let get = Get { limit: Some(0), count: true, ..Get::of(range.clone()) };
-        let add = |page: &GetResult| {
-            keys += page.count.unwrap_or(0);
-            ControlFlow::Continue(())
-        };
+        let add = |page: &GetResult| keys += page.count.unwrap_or(0);
         let _ = read_pages(reader, get, add).await;
     }
     keys

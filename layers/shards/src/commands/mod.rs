@@ -5,7 +5,7 @@
 //!
 //! The submodules are:
 //! * `args`: the command line.
-//! * `list`, `add`, `moves`, `balance`, `remove`, `resume`: the commands.
+//! * `list`, `add`, `moves`, `remove`, `resume`: the commands.
 //! * `save`: saves the keys that `resume` deletes.
 //! * `measure`: counts keys, bytes and requests.
 //! * `shards`: finds the shards, and queries their coordinators.
@@ -14,7 +14,6 @@
 mod args;
 mod list;
 mod add;
-mod balance;
 mod remove;
 mod resume;
 mod succeed;
@@ -34,7 +33,7 @@ use resume::Resume;
 use shards::Shards;
 
 pub use add::{Entered, enter};
-pub use args::{EXAMPLES, Measure, MovedKeys, ShardCommand, parse_id};
+pub use args::{EXAMPLES, MovedKeys, ShardCommand, parse_id};
 
 /// Runs a subcommand of `quorate shard`.
 #[boxed(?Send)]
@@ -59,9 +58,6 @@ pub async fn run(
             moves::move_command(&open().await?, &range, shard).await?
         }
         ShardCommand::Cancel { shard } => moves::cancel(&open().await?, shard).await?,
-        ShardCommand::Balance { by, yes } => {
-            balance::balance(&open().await?, by, yes, format).await?
-        }
         ShardCommand::Remove { shard, into } => remove::remove(&open().await?, shard, into).await?,
         ShardCommand::Resume { shard, replaces, save, drop_outdated, yes } => {
             let timeout = args.timeout;

@@ -261,7 +261,7 @@ async fn check_room(target: &Report, parts: &[(&Report, Vec<Range>)]) -> Result<
     }
     let mut bytes = 0;
     for (source, ranges) in parts {
-        bytes += measure::size(&source.reader, ranges).await?.bytes;
+        bytes += measure::bytes(&source.reader, ranges).await?;
     }
     expect_capacity(target, bytes)
 }

@@ -34,7 +34,7 @@ pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
 
 /// Returns the prefix of the named lock whose queue a shard boundary at `key` would divide, whether or not the lock is
 /// in use. The shards themselves protect the queues that are in use, under any prefix.
-pub(super) fn divided_lock(key: &Key) -> Option<Key> {
+fn divided_lock(key: &Key) -> Option<Key> {
     let rest = key.as_bytes().strip_prefix(LOCKS_PREFIX.as_bytes())?;
     let end = LOCKS_PREFIX.len() + rest.iter().position(|byte| *byte == b'/')? + 1;
     (end < key.len()).then(|| key.as_bytes()[..end].into())
