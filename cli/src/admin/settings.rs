@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_admin::{Operator, shards};
-use quorate_client::router::{ReadOptions, Router};
+use quorate_client::router::command::Range;
+use quorate_client::router::{ReadOptions, Router, ShardId};
 use quorate_mqtt::devices::fixed_prefix;
 
 use crate::args::{self, SettingsCommand};
@@ -55,14 +56,24 @@ pub(crate) async fn perform(
     })
 }
 
-/// Refuses to change `mqtt_prefix` once devices have used it. The gateways keep the original prefix, so a new value
-/// would be misleading.
+/// Refuses to change `mqtt_prefix` once devices have used it, because the gateways keep the original prefix. Also refuses a
+/// prefix that the first shard does not own, because the broker runs only there.
 async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Result<(), Failure> {
-    match fixed_prefix(client, ReadOptions::default().timeout(timeout)).await? {
-        Some(fixed) if fixed != wanted.trim() => Err(Failure::usage(format!(
+    let wanted = wanted.trim();
+    let fixed = fixed_prefix(client, ReadOptions::default().timeout(timeout)).await?;
+    if let Some(fixed) = fixed.filter(|fixed| fixed != wanted) {
+        return Err(Failure::usage(format!(
             "mqtt_prefix is permanently set to '{fixed}', because devices have already used it; a \
              different prefix requires a new cluster"
-        ))),
-        _ => Ok(()),
+        )));
+    }
+    let Some(status) = client.shard_status(timeout).await? else { return Ok(()) };
+    let owners = status.map.split(&Range::prefix(&wanted.into()));
+    match owners.iter().find(|(_, owner)| *owner != ShardId::FIRST) {
+        Some((_, owner)) => Err(Failure::refused(format!(
+            "{owner} owns keys with the prefix '{wanted}', but the MQTT broker runs only on shard 1"
+        ))
+        .hint("move those keys to shard 1 with `quorate shard move 1`, or choose another prefix")),
+        None => Ok(()),
     }
 }

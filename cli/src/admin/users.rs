@@ -17,9 +17,10 @@ use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
-use crate::wildcard::{print_wildcard, quoted};
+use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_common::data::words::quote_for_shell;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{
     Terminal, confirm_at_terminal, is_at_terminal, json_line, print_data, print_message,
@@ -346,8 +347,8 @@ fn allow_command(role: &Name, grant: &Grant) -> String {
         (false, _) => " --write",
     };
     match prefix.starts_with('-') {
-        true => format!("quorate role allow {role}{only} -- {}", quoted(prefix)),
-        false => format!("quorate role allow {role} {}{only}", quoted(prefix)),
+        true => format!("quorate role allow {role}{only} -- {}", quote_for_shell(prefix)),
+        false => format!("quorate role allow {role} {}{only}", quote_for_shell(prefix)),
     }
 }
 

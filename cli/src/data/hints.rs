@@ -6,8 +6,9 @@ use quorate_client::router::command::{Get, Operation, OperationResult, Range, Tx
 use quorate_client::router::{Level, ReadOptions, Router};
 
 use crate::args::Data;
-use crate::wildcard::{print_wildcard, quoted};
+use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::Format;
+use quorate_cli_common::data::words::quote_for_shell;
 use quorate_cli_common::exit::Code;
 use quorate_cli_common::output::{CommandOutput, print_message};
 
@@ -60,7 +61,7 @@ impl DirectoryHint {
             return;
         }
         if is_directory || !below.items.is_empty() {
-            let directory = quoted(&directory);
+            let directory = quote_for_shell(&directory);
             print_message(&format!(
                 "for all keys under this prefix, use `{instead} {directory}`; to list one level, use \
                  `ls {directory}`"

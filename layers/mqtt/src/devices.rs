@@ -111,8 +111,7 @@ impl Devices {
     #[must_use]
     pub fn of(mirror: &Mirror) -> Self {
         let (log_messages, log_bytes) = mirror.log_size();
-        let sessions =
-            mirror.sessions().map(|(id, session)| Device::of(mirror, id, session));
+        let sessions = mirror.sessions().map(|(id, session)| Device::of(mirror, id, session));
         Self { sessions: sessions.collect(), head: mirror.head().copied(), log_messages, log_bytes }
     }
 
@@ -155,11 +154,7 @@ impl Device {
         Some(self.id.client_id()).filter(|id| !id.is_empty())
     }
 
-    fn of(
-        mirror: &Mirror,
-        id: &SessionId,
-        session: &MqttSession,
-    ) -> Self {
+    fn of(mirror: &Mirror, id: &SessionId, session: &MqttSession) -> Self {
         let online = session.online.as_ref();
         let record = session.stored.as_ref().map(|stored| &stored.record);
         let ended =

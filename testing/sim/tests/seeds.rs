@@ -96,10 +96,7 @@ fn a_few_mqtt_seeds_run_without_a_violation() {
     assert!(figures.faults.len() >= 12, "{figures}");
     let seen = |event| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("session resumed") > 100 && seen("will delivered") > 100, "{figures}");
-    assert!(
-        seen("run with a reported loss") > 0,
-        "{figures}"
-    );
+    assert!(seen("run with a reported loss") > 0, "{figures}");
     assert!(seen("revision cut") > 500 && seen("orphan removed") > 0, "{figures}");
 }
 

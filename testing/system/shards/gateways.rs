@@ -85,6 +85,16 @@ fn etcd_serves_its_own_shard_and_mqtt_only_the_first() {
     });
     cluster.join(2);
     cluster.move_prefix("b/", 2);
+    for range in ["--prefix mqtt/", "--prefix mqtt/lamp/", "--to mqtt/x"] {
+        let line = format!("shard move 2 {range}");
+        fails(&cluster, &Vec::from_iter(line.split(' ')), 3, "must stay on shard 1");
+    }
+    let advice =
+        "`quorate shard move 2 --from m --to mqtt/` and `quorate shard move 2 --from mqtt0 --to n`";
+    fails(&cluster, &["shard", "move", "2", "--prefix", "m"], 3, advice);
+    ok(&cluster, "shard move 2 --from m --to mqtt/");
+    fails(&cluster, &["settings", "set", "mqtt_prefix", "b/"], 3, "shard 2 owns keys");
+    // An earlier release allowed this move.
     cluster.move_prefix("mqtt/", 2);
 
     let _refused = [publish(&mqtt[0]), publish(&mqtt[1])];
@@ -100,7 +110,7 @@ fn etcd_serves_its_own_shard_and_mqtt_only_the_first() {
     wait_until("a device is accepted", || publish(&mqtt[0]).read_exact(&mut answers).is_ok());
     assert_eq!(answers, *b"\x20\x02\0\0\x40\x02\0\x01");
     assert_eq!(ok(&cluster, "read mqtt/t"), "v\n");
-    fails(&cluster, &["shard", "move", "2", "--prefix", "mqtt/"], 3, "quorate.mqtt");
+    fails(&cluster, &["shard", "move", "2", "--prefix", "mqtt/"], 3, "must stay on shard 1");
 
     let etcdctl = |shard: usize, line: &str| {
         let mut command = Command::new("etcdctl");

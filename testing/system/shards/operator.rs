@@ -242,7 +242,7 @@ fn a_new_shard_needs_the_same_authority_and_gets_the_users() {
     assert_eq!(json(&cluster, "shard list")["sharded"], false);
 
     expect(&run_as("root", &add), 0, "added shard 2");
-    expect(&run_as("root", "shard move 2 --from app/"), 0, "shard 2 owns app/..");
+    expect(&run_as("root", "shard move 2 --prefix app/"), 0, "shard 2 owns app/*");
     expect(&run_as("alice", "write app/k v"), 0, "");
     expect(&run_as("alice", "write other v"), 3, "alice");
     let read = format!("read app/k --server {}", addresses(&cluster, 2));
@@ -319,7 +319,7 @@ fn undo_reverts_a_delete_that_spans_shards() {
         wait_until("changes count as separate", || began.elapsed().as_millis() > 2_100);
     };
     fill(&cluster, "a/", 4, 1);
-    expect(&run(&cluster, "shard move 2 --from a/002"), 0, "");
+    expect(&run(&cluster, "shard move 2 --from a/002 --to b"), 0, "");
     expect(&run(&cluster, "undo --prefix a/ --yes"), 3, "have moved");
     let_time_pass();
     cluster.run_ok(&words("delete --prefix a/"));

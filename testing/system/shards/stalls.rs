@@ -229,6 +229,10 @@ fn a_move_does_not_divide_the_queue_of_a_lock() {
     let lease = cluster.block_on(client.lease_for("jobs/nightly/", TIMEOUT)).unwrap();
     let queue = LockQueue::at(client.router(), "jobs/nightly");
     cluster.block_on(queue.join(lease.id(), "".into(), ChangeOptions::default())).unwrap();
-    expect(&run(&cluster, "shard move 2 --from jobs/nightly/g"), 3, "the prefix 'jobs/nightly/'");
+    expect(
+        &run(&cluster, "shard move 2 --from jobs/nightly/g --to k"),
+        3,
+        "the prefix 'jobs/nightly/'",
+    );
     expect(&run(&cluster, "shard move 2 --prefix jobs/nightly/"), 0, "1 key moved");
 }

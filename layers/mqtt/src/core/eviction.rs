@@ -321,7 +321,8 @@ impl Eviction {
             summary.after = Some(session.clone());
             let owner = self.index_of(session);
             let needs = &mut self.filters.get_mut(filter).expect("it was added above").needs;
-            let new = Need { session: session.clone(), position, since, may_read: true, lost: None };
+            let new =
+                Need { session: session.clone(), position, since, may_read: true, lost: None };
             let need = needs.entry(owner).or_insert(new);
             need.position = need.position.min(position);
             need.since = need.since.min(since);

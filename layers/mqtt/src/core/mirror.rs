@@ -22,8 +22,8 @@ use super::filter_index::{FilterIndex, Shape, Tally};
 use super::log::Log;
 use super::message::{Content, Message, Meta, Place};
 use super::records::{
-    self, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart,
-    SessionRecord, Unconfirmed,
+    self, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart, SessionRecord,
+    Unconfirmed,
 };
 use super::subscriptions::{Subscription, Subscriptions};
 use super::topic;

@@ -189,7 +189,8 @@ pub fn shared_filter_of(key: &Key) -> Option<&str> {
 /// Returns whether an earlier release has stored this key for a shared subscription. The mirror ignores such keys.
 #[must_use]
 pub fn is_obsolete(key: &Key) -> bool {
-    let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX).and_then(|it| it.strip_prefix(FOLDER));
+    let path =
+        key.as_bytes().strip_prefix(Key::LAYER_PREFIX).and_then(|it| it.strip_prefix(FOLDER));
     let is_in = |folder: &str| path.is_some_and(|it| it.starts_with(folder.as_bytes()));
     ["assigned/", "group/", "position/"].into_iter().any(is_in) || shared_filter_of(key).is_some()
 }

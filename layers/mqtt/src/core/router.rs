@@ -125,10 +125,7 @@ impl Router {
             self.elected = None;
         } else if self.elected.is_none() {
             let unscheduled = mirror.next_session(None).cloned();
-            self.elected = Some(ElectedState {
-                unscheduled,
-                ..ElectedState::default()
-            });
+            self.elected = Some(ElectedState { unscheduled, ..ElectedState::default() });
         }
         if !mirror.has_caught_up() {
             return;

@@ -6,7 +6,6 @@ use quorate_protocol::record::Key;
 /// The maximum length of a topic name or filter. A longer one closes the connection.
 pub const TOPIC_BYTES_MAX: usize = 1 << 10;
 
-
 /// Returns whether every client accepts this string. Some clients disconnect if they receive a control character.
 #[must_use]
 pub fn is_text(text: &str) -> bool {

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::router::command::{Get, Item, Operation, Range, Txn, WatchPosition, WatchScope};
+use quorate_client::router::command::{
+    Get, Item, Operation, Range, Txn, WatchPosition, WatchScope,
+};
 use quorate_client::router::{Cursors, Level, Listing, Polled, ReadOptions, poll};
 use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
@@ -272,7 +274,8 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
 
 /// Deletes the shared subscriptions of an earlier release. After a failure, the next broker tries again.
 async fn delete_obsolete(gateway: &Gateway, items: &[Item]) {
-    let keys: Vec<_> = items.iter().map(|it| &it.key).filter(|it| records::is_obsolete(it)).collect();
+    let keys: Vec<_> =
+        items.iter().map(|it| &it.key).filter(|it| records::is_obsolete(it)).collect();
     if let Some(warning) = shared_subscriptions_warning(keys.iter().copied().cloned()) {
         tracing::warn!("{warning}");
     }

@@ -4,9 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_admin::Operator;
-use quorate_client::router::command::{
-    Get, GetResult, Operation, OperationResult, Range, Txn,
-};
+use quorate_client::router::command::{Get, GetResult, Operation, OperationResult, Range, Txn};
 use quorate_client::router::{Level, ReadOptions, Router};
 use quorate_protocol::metrics::Histogram;
 
@@ -52,7 +50,8 @@ pub(super) async fn bytes(reader: &Router, ranges: &[Range]) -> Result<u64, Fail
     for range in ranges {
         let add = |page: &GetResult| {
             for item in &page.items {
-                bytes += (item.key.len() + item.value.len() + item.headers.len()) as u64 + RECORD_BYTES;
+                bytes +=
+                    (item.key.len() + item.value.len() + item.headers.len()) as u64 + RECORD_BYTES;
             }
         };
         read_pages(reader, Get::of(range.clone()), add).await?;

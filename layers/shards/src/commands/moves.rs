@@ -2,6 +2,7 @@
 //! order, and tracks its progress.
 
 use futures::future::{join_all, try_join_all};
+use quorate_admin::Operator;
 use quorate_client::router::command::{Range, ShardCommand, ShardError};
 use quorate_client::router::{Cursors, ShardId};
 use quorate_protocol::units::counted;
@@ -127,6 +128,9 @@ impl<'a> Move<'a> {
             let is_source = *id != to && (has_part || delivers);
             planned.check_no_other_move(report, is_source)?;
             if is_source {
+                if *id == ShardId::FIRST {
+                    check_topics_stay(shards, &owned, to).await?;
+                }
                 planned.sources.push(shards.get(*id)?);
                 check_cursors(shards, report, &owned).await?;
                 planned.keys += measure::count(&report.reader, &owned).await;
@@ -238,6 +242,28 @@ fn check_owners(survey: &mut ShardReports, range: &Range) -> Result<(), Failure>
         "no shard currently owns {}; try again, and see `quorate shard list`",
         ranges::show_all(&missing)
     )))
+}
+
+/// Fails if these ranges of the first shard include keys of MQTT topics. The broker runs only on that shard. The rule
+/// also applies before the first device connects, because that device would find the broker down.
+async fn check_topics_stay(shards: &Shards, leaving: &[Range], to: ShardId) -> Result<(), Failure> {
+    let prefix = Operator::new(&shards.first().client).settings(shards.timeout).await?.mqtt_prefix;
+    let topics = Range::prefix(&prefix.as_str().into());
+    if ranges::within(&topics, leaving).is_empty() {
+        return Ok(());
+    }
+    let refusal = Failure::refused(format!(
+        "nothing was moved: the keys with the prefix '{prefix}' must stay on shard 1, because the \
+         MQTT broker runs only there (see the setting mqtt_prefix)"
+    ));
+    let others = leaving.iter().flat_map(|range| ranges::without(range, [&topics]));
+    let commands: Vec<_> = others
+        .map(|it| format!("`quorate shard move {} {}`", to.0, ranges::options(&it)))
+        .collect();
+    Err(match commands.is_empty() {
+        true => refusal,
+        false => refusal.hint(format!("to move the other keys, run {}", commands.join(" and "))),
+    })
 }
 
 pub(super) async fn check_cursors(

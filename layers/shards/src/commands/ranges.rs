@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::args::MovedKeys;
+use quorate_cli_common::data::words::quote_for_shell;
 use quorate_cli_common::exit::Failure;
 
 pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
@@ -70,6 +71,13 @@ pub(super) fn show(range: &Range) -> String {
         true => format!("{first}*"),
         false => range.to_string(),
     }
+}
+
+/// Formats a range as the options of `shard move`.
+pub(super) fn options(range: &Range) -> String {
+    let word = |key: &Key| quote_for_shell(&String::from_utf8_lossy(key.as_bytes()));
+    let to = range.end().map(|end| format!(" --to {}", word(&end)));
+    format!("--from {}{}", word(range.first()), to.unwrap_or_default())
 }
 
 pub(super) fn show_all(ranges: &[Range]) -> String {

@@ -136,8 +136,7 @@ impl Device {
             let filter = rng.one_of(&FILTERS);
             let packet_id = NonZeroU16::MAX;
             self.changing = Some((filter, revision));
-            let packet = if rng.percent(30) && subscriptions.remove(filter).is_some()
-            {
+            let packet = if rng.percent(30) && subscriptions.remove(filter).is_some() {
                 let topic_filters = vec![filter.into()];
                 Unsubscribe { packet_id, user_properties: Vec::new(), topic_filters }.into()
             } else {

@@ -227,7 +227,9 @@ impl Connection {
     /// Returns the operations that store the granted subscriptions, if the session outlives its connection.
     fn put_subscriptions(&self, subscribing: &Subscribing) -> Vec<Operation> {
         let mut operations = Vec::new();
-        for (filter, subscription) in subscribing.granted.iter().filter(|_| self.outbound.is_stored()) {
+        for (filter, subscription) in
+            subscribing.granted.iter().filter(|_| self.outbound.is_stored())
+        {
             if subscription.continues.is_none() {
                 operations.extend(self.put_retired(filter));
             }
@@ -328,8 +330,7 @@ impl Connection {
         }
         self.inbound.unsubscribed.append(&mut statuses);
         let mut operations = Vec::new();
-        for filter in removed.iter().filter(|_| self.outbound.is_stored())
-        {
+        for filter in removed.iter().filter(|_| self.outbound.is_stored()) {
             operations.extend(self.put_retired(filter));
             let key = self.link.session.key(&SessionPart::Subscription(filter));
             operations.push(records::delete(Range::Key(key)));

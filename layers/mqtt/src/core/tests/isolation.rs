@@ -174,10 +174,7 @@ fn sessions_that_end_together_cause_one_range_operation_at_a_time() {
     let mut drops = String::new();
     for number in 0..20 {
         run(&mut rig, &format!("connect b{number} g1 user=bad expiry={}", number % 2));
-        subscribe_all(
-            &mut rig,
-            (0..10 * number).map(|it| format!("bad/{it}")),
-        );
+        subscribe_all(&mut rig, (0..10 * number).map(|it| format!("bad/{it}")));
         drops += &format!("drop b{number}\n");
     }
     run(&mut rig, &format!("wait 1\nhold g1 router\n{drops}wait 2000"));

@@ -4,9 +4,7 @@ use quorate_protocol::command::KeyChange;
 use quorate_protocol::exact;
 use rmqtt_codec::v5::Packet;
 
-use crate::core::records::{
-    Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
-};
+use crate::core::records::{Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord};
 
 pub(super) fn packet(packet: &Packet) -> String {
     let ack = |name, id, code: u8, reason: String| match code {
