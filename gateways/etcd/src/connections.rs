@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto;
-use quorate_gateway::web::{Executor, Head, Protocol, Refusal};
+use quorate_gateway::web::{Executor, Head, Protocol};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::admission::account::Urgency;
 use quorate_transport::admission::limits::limits;
@@ -31,20 +31,14 @@ impl Protocol for Port {
     /// Clients keep idle connections open on purpose. They are still closed when the port is full.
     const IDLE_TIMEOUT: Option<Duration> = None;
 
-    /// Old Go clients send an authority such as `#initially=[http://10.0.0.1:2379]`, for which hyper would reset their streams.
-    const REPLACES_AUTHORITY: bool = true;
-
-    fn streams_max() -> u32 {
-        limits().etcd_streams
-    }
-
-    fn configure(server: &mut auto::Builder<Executor>) {
+    fn configure(mut server: auto::Builder<Executor>) -> auto::Builder<Executor> {
         server.http1().header_read_timeout(None).max_buf_size(HTTP1_BUFFER_BYTES);
         server
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .initial_connection_window_size(limits().etcd_window_bytes);
+        server
     }
 
     fn logins(&self) -> &Logins {
@@ -65,11 +59,8 @@ impl Protocol for Port {
         }
     }
 
-    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> HttpResponse {
-        let error = match why {
-            Refusal::OverBudget => errors::too_many_requests(),
-            Refusal::SharedConnection => errors::shared_connection(),
-        };
+    fn refuse(&self, request: &Request<Incoming>) -> HttpResponse {
+        let error = errors::too_many_requests();
         match methods::is_grpc(request) {
             true => Encoding::Protobuf.error_response(&error),
             false => json_error_response(&error),

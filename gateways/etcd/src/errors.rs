@@ -56,9 +56,6 @@ errors! {
     not_leader: Unknown, "election: not leader";
     no_leader: Unknown, "election: no leader";
     too_many_requests: ResourceExhausted, "etcdserver: too many requests";
-    shared_connection: FailedPrecondition, "etcdserver: a proxy must not forward requests over \
-        HTTP/2, because one of its clients could then interrupt the others; make the proxy pass TCP \
-        through";
     timed_out: Unavailable, "etcdserver: request timed out";
 }
 

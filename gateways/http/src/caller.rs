@@ -1,26 +1,19 @@
 //! Logs a request in before its body is read, and lets its handler reserve room for the response.
 
 use std::convert::Infallible;
-use std::future::ready;
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::body::Body;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::Extensions;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use bytes::{Bytes, BytesMut};
-use futures::stream::{StreamExt as _, once};
-use http_body_util::BodyExt as _;
 use quorate_client::DEFAULT_TIMEOUT;
 use quorate_client::router::Router;
 use quorate_gateway::{Arrival, Caller, Ticket};
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::COMMAND_BYTES_MAX;
 use quorate_transport::admission::audit;
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::turns::Turn;
@@ -62,11 +55,10 @@ pub(crate) async fn admit(
     let (mut head, body) = request.into_parts();
     let ticket = arrival_of(&head.extensions).ticket.clone();
     let arrived = Instant::now();
-    let (login, body) = read_during(HttpCaller::log_in(gateway, &head), body, &ticket).await;
+    let login = HttpCaller::log_in(gateway, &head).await;
     let logging_in = arrived.elapsed();
-    let login = login.and_then(|caller| Ok((caller, body.ok_or_else(Problem::over_budget)?)));
     let (who, response) = match login {
-        Ok((caller, body)) => {
+        Ok(caller) => {
             let who = caller.who.clone();
             head.extensions.insert(caller);
             let (mut response, times) =
@@ -83,42 +75,6 @@ pub(crate) async fn admit(
         audit::refusal(&ticket.visitor.origin, &who, format_args!("denied: {why}"));
     }
     response
-}
-
-/// Reads a body for as long as `login` waits. HTTP/2 closes a connection with many unread frames, which would end the
-/// client's other requests. Returns the whole body, or `None` if there was no room for it.
-async fn read_during<T>(
-    login: impl Future<Output = T>,
-    mut body: Body,
-    ticket: &Ticket,
-) -> (T, Option<Body>) {
-    let mut login = pin!(login);
-    let mut bytes = BytesMut::new();
-    let outcome = loop {
-        tokio::select! {
-            biased;
-            outcome = &mut login => break outcome,
-            frame = body.frame() => match frame {
-                Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
-                Some(Err(error)) => return (login.await, Some(Body::from_stream(once(ready(Err::<Bytes, _>(error)))))),
-                None => return (login.await, Some(bytes.freeze().into())),
-            },
-        }
-        if bytes.len() > COMMAND_BYTES_MAX {
-            // This is enough for the handler to refuse the request as too large.
-            drop(body);
-            return (login.await, Some(bytes.freeze().into()));
-        }
-        if !ticket.hold_body(bytes.len()) {
-            drop((body, bytes));
-            return (login.await, None);
-        }
-    };
-    if bytes.is_empty() {
-        return (outcome, Some(body));
-    }
-    let whole = once(ready(Ok(bytes.freeze()))).chain(body.into_data_stream());
-    (outcome, Some(Body::from_stream(whole)))
 }
 
 impl HttpCaller {

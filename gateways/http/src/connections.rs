@@ -9,14 +9,14 @@ use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hyper::body::{Body as _, Incoming};
-use hyper::{Request, Version};
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper_util::server::conn::auto;
-use quorate_gateway::web::{self, Executor, Head, Protocol, Refusal, ResponseFuture};
+use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::Tls;
 use quorate_transport::admission::account::Urgency;
-use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, HTTP_WINDOW_BYTES, limits};
+use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, limits};
 use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::port::serve_each;
 use quorate_transport::tls::Audience;
@@ -24,20 +24,12 @@ use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 use tower_service::Service as _;
 
-use crate::drain::DrainOnDrop;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::{guard, health};
 
 /// The maximum size of a request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-
-/// The maximum number of requests in flight on one connection. A proxy may send this many before it has learned the
-/// limit, and cannot repeat a write that is refused for that reason.
-const STREAMS_MAX: u32 = 100;
-
-/// The window of a connection. One stream whose body is unread must not stop the uploads of the others.
-const CONNECTION_WINDOW_BYTES: u32 = 64 * HTTP_WINDOW_BYTES as u32;
 
 struct Http {
     gateway: Arc<Gateway>,
@@ -64,16 +56,9 @@ impl Protocol for Http {
     /// that is closing.
     const IDLE_TIMEOUT: Option<Duration> = Some(Duration::from_secs(120));
 
-    fn streams_max() -> u32 {
-        STREAMS_MAX
-    }
-
-    fn configure(server: &mut auto::Builder<Executor>) {
+    fn configure(mut server: auto::Builder<Executor>) -> auto::Builder<Executor> {
         server.http1().max_buf_size(HEAD_BYTES_MAX);
-        server
-            .http2()
-            .initial_stream_window_size(HTTP_WINDOW_BYTES as u32)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        server.http1_only()
     }
 
     fn logins(&self) -> &Logins {
@@ -84,8 +69,6 @@ impl Protocol for Http {
         let path = request.uri().path();
         let renewed = path.strip_prefix("/v1/leases/").and_then(|it| it.strip_suffix("/renew"));
         let is_urgent = renewed.is_some() || health::is_probe(path);
-        let body_bytes = request.body().size_hint().upper().unwrap_or(u64::MAX);
-        let body_bytes = if request.body().is_end_stream() { 0 } else { body_bytes };
         let header = request.headers().get(AUTHORIZATION);
         Head {
             credentials: header.map_or(Credentials::Certificate, |it| {
@@ -93,16 +76,12 @@ impl Protocol for Http {
             }),
             urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },
             // A request here uses about twice the memory of a gRPC call.
-            extra_bytes: GATEWAY_REQUEST_BYTES + body_bytes.min(HTTP_WINDOW_BYTES as u64) as usize,
+            extra_bytes: GATEWAY_REQUEST_BYTES,
         }
     }
 
-    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> Response {
-        let problem = match why {
-            Refusal::OverBudget => Problem::over_budget(),
-            Refusal::SharedConnection => Problem::shared_connection(),
-        };
-        guard::finish(&self.gateway, request, problem.into_response())
+    fn refuse(&self, request: &Request<Incoming>) -> Response {
+        guard::finish(&self.gateway, request, Problem::over_budget().into_response())
     }
 
     fn respond(
@@ -111,10 +90,6 @@ impl Protocol for Http {
         arrival: Arrival,
     ) -> ResponseFuture<Body> {
         let mut request = request.map(Body::new);
-        if request.version() == Version::HTTP_2 && !request.body().is_end_stream() {
-            let ticket = arrival.ticket.clone();
-            request = request.map(|body| Body::new(DrainOnDrop { body, ticket }));
-        }
         request.extensions_mut().insert(Arc::new(arrival));
         let responding = self.routes.clone().call(request);
         Box::pin(async move { responding.await.unwrap_or_else(|never| match never {}) })

@@ -6,7 +6,6 @@
 //!
 //! The modules are:
 //! * `connections`: accepts connections.
-//! * `drain`: keeps the body of a refused request from closing its connection.
 //! * `routes`: all paths that the port serves.
 //! * `guard`: rejects requests from other web origins.
 //! * `caller`: logs a request in.
@@ -20,7 +19,6 @@
 //! * `plain`: metrics and health checks for a process without a dashboard.
 
 mod connections;
-mod drain;
 mod routes;
 mod guard;
 mod caller;

@@ -97,12 +97,6 @@ impl Problem {
         Self::new(Code::TooManyRequests, why)
     }
 
-    pub(crate) fn shared_connection() -> Self {
-        let why = "a proxy must not forward requests over HTTP/2, because one of its clients could \
-            then interrupt the others; make the proxy use HTTP/1.1, or pass TCP through";
-        Self::new(Code::Invalid, why).with_status(StatusCode::HTTP_VERSION_NOT_SUPPORTED)
-    }
-
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self {
             title: status.canonical_reason().unwrap_or_default(),

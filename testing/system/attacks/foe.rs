@@ -8,21 +8,21 @@ use futures::future::try_join_all;
 use quorate_client::router::command::{Command, Compare, Operation, Range, Txn};
 use quorate_client::router::{ChangeOptions, Leases, ReadOptions};
 use quorate_client::{Client, LeaseId};
-use quorate_harness::attacks::http2::{Api, Ask, FOE, Http2, Outcome};
+use quorate_harness::attacks::client::{Api, Ask, FOE, HttpClient, Outcome};
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::time::Millis;
 use serde_json::{Value, json};
 
 use crate::target::Target;
 
-/// Enough connections for 256 requests at once.
+/// Enough clients for 256 requests at once.
 const CONNECTIONS: usize = 8;
 
 /// Alice on a node's port, or Carol on a port that speaks HTTP.
 pub(crate) struct Foe {
     pub(crate) alice: Client,
     target: Target,
-    connections: Vec<Http2>,
+    connections: Vec<HttpClient>,
     /// Is printed at the end, to show whether the port has understood the attack.
     responses: RefCell<(usize, String)>,
 }
@@ -32,8 +32,10 @@ impl Foe {
         let count = if target.port.api().is_some() { CONNECTIONS } else { 0 };
         Ok(Self {
             alice: connect_as([&target.server], target.alice.clone()).await?,
-            connections: try_join_all((0..count).map(|_| Http2::open(&target.address, FOE)))
-                .await?,
+            connections: try_join_all(
+                (0..count).map(|_| HttpClient::open(&target.address, FOE, target.port.version())),
+            )
+            .await?,
             target,
             responses: RefCell::default(),
         })

@@ -35,7 +35,7 @@ use quorate_admin::Operator;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command, Delete, Operation, Range, Txn};
 use quorate_client::{Client, LeaseId};
-use quorate_harness::attacks::http2::{Api, Outcome};
+use quorate_harness::attacks::client::{Api, Outcome};
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

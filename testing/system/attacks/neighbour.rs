@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use quorate_client::router::command::{Command, Operation, Put, Txn};
 use quorate_client::router::{ChangeOptions, Leases};
 use quorate_client::{Client, LeaseId};
-use quorate_harness::attacks::http2::{FRIEND, Http2, Outcome, connect};
+use quorate_harness::attacks::client::{FRIEND, HttpClient, Outcome, connect};
 use quorate_harness::attacks::machine::PASSWORD;
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -44,7 +44,10 @@ pub(crate) struct Report {
 pub(crate) async fn work(target: &Target, end: impl Future<Output = ()>) -> Report {
     let client = connect_as([&target.server], target.bob.clone()).await.unwrap();
     let web = match target.port.api() {
-        Some(api) => Some((api, Http2::open(&target.address, FRIEND).await.unwrap())),
+        Some(api) => Some((
+            api,
+            HttpClient::open(&target.address, FRIEND, target.port.version()).await.unwrap(),
+        )),
         None => None,
     };
     let (lease, key) = take_lock(&client).await;
@@ -140,7 +143,7 @@ async fn arrive_from_afar(target: &Target) -> Outcome<()> {
     let log_in = async {
         let service = match target.port {
             Port::Direct(api) | Port::Caddy(api) => {
-                let web = Http2::open(&address, FRIEND).await?;
+                let web = HttpClient::open(&address, FRIEND, target.port.version()).await?;
                 return web.succeed(api.write(&target.bob_token, "app/afar", b"v")).await.map(drop);
             }
             Port::Mqtt => {

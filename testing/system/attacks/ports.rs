@@ -5,9 +5,11 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use quorate_client::router::Login;
-use quorate_harness::attacks::http2::{Api, Ask, FOE, Http2, Outcome, connect, next_piece};
+use quorate_harness::attacks::client::{
+    Api, Ask, FOE, HttpClient, Outcome, ask_unread, connect, next_piece,
+};
 use quorate_harness::attacks::web;
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -42,9 +44,9 @@ pub(crate) const ATTACKS: [Attack; 8] = [
     ("old-counts", Port::ETCD, |it| old_counts(it).boxed_local()),
 ];
 
-/// Another program of the neighbour's own user uploads 32 values at once over one connection, again and again.
+/// Another program of the neighbour's own user uploads 32 values at once, again and again.
 async fn parallel_uploads(target: Target) -> Outcome<()> {
-    let connection = Http2::open(&target.address, FOE).await?;
+    let connection = HttpClient::open(&target.address, FOE, target.port.version()).await?;
     let upload = target.api().write(&target.bob_token, "app/upload", &[b'x'; 100_000]);
     loop {
         let uploads = try_join_all((0..32).map(|_| connection.call(upload.clone())));
@@ -58,7 +60,7 @@ async fn parallel_uploads(target: Target) -> Outcome<()> {
 }
 
 async fn wrong_passwords(target: Target) -> Outcome<()> {
-    let guess = async |connection: &Option<Http2>| -> Outcome<()> {
+    let guess = async |connection: &Option<HttpClient>| -> Outcome<()> {
         match (connection, target.port) {
             (Some(connection), _) => drop(connection.call(target.api().guess("carol")).await?),
             (None, Port::Mqtt) => {
@@ -86,7 +88,7 @@ async fn wrong_passwords(target: Target) -> Outcome<()> {
     };
     let guesser = async |_| {
         let connection = match target.port.api() {
-            Some(_) => Some(Http2::open(&target.address, FOE).await?),
+            Some(_) => Some(HttpClient::open(&target.address, FOE, target.port.version()).await?),
             None => None,
         };
         let guess_slowly = async |_| {
@@ -109,10 +111,9 @@ pub(crate) fn mqtt_connect(user: &str, password: &str) -> Vec<u8> {
 async fn anonymous_unread(target: Target) -> Outcome<()> {
     let mut open = Vec::new();
     for _ in 0..400 {
-        let Ok(connection) = Http2::with_window(&target.address, FOE, 0).await else { continue };
-        let responses = join_all((0..32).map(|_| connection.send(target.api().public())));
-        let responses = timeout(Duration::from_secs(1), responses).await;
-        open.push((connection, responses));
+        let ask = target.api().public();
+        let asking = ask_unread(&target.address, target.port.version(), &ask, 32);
+        open.push(timeout(Duration::from_secs(1), asking).await);
         sleep(Duration::from_millis(20)).await;
     }
     pending().await
@@ -122,10 +123,8 @@ async fn anonymous_unread(target: Target) -> Outcome<()> {
 async fn unread_values(target: Target) -> Outcome<()> {
     let mut open = Vec::new();
     for _ in 0..20 {
-        let connection = Http2::with_window(&target.address, FOE, 0).await?;
         let read = target.api().read(&target.carol_token, "app/large");
-        let responses = join_all((0..32).map(|_| connection.send(read.clone()))).await;
-        open.push((connection, responses));
+        open.push(ask_unread(&target.address, target.port.version(), &read, 32).await?);
         sleep(Duration::from_millis(200)).await;
     }
     pending().await
@@ -148,7 +147,7 @@ async fn idle_connections(target: Target) -> Outcome<()> {
 async fn watchers(target: Target) -> Outcome<()> {
     let key = format!("app/watched/{}", target.address.replace(':', "/"));
     let watch_many = async |_| {
-        let connection = Http2::open(&target.address, FOE).await?;
+        let connection = HttpClient::open(&target.address, FOE, target.port.version()).await?;
         let watch = async |_| -> Outcome<()> {
             let ask = target.api().watch(&target.carol_token, &key);
             let (status, mut events) = connection.start(ask).await?;
@@ -207,6 +206,6 @@ async fn old_counts(target: Target) -> Outcome<()> {
         "revision": revision.0,
     });
     let count = Ask { body: range.to_string().into(), ..Api::Etcd.read(&target.carol_token, "") };
-    let connection = Http2::open(&target.address, FOE).await?;
+    let connection = HttpClient::open(&target.address, FOE, target.port.version()).await?;
     flood(16, async |_| drop(connection.call(count.clone()).await)).await
 }

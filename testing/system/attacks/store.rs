@@ -10,7 +10,7 @@ use quorate_client::router::command::{Command, Compare, Range, Relation, Target 
 use quorate_client::router::command::{Delete, Get, Operation, Put, USER_KEYS_MAX};
 use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
-use quorate_harness::attacks::http2::{Api, Ask, FOE, Outcome, connect};
+use quorate_harness::attacks::client::{Api, Ask, FOE, Outcome, connect};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClientId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};

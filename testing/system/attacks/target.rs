@@ -6,7 +6,7 @@ use std::process::Command;
 use quorate_admin::Operator;
 use quorate_client::Client;
 use quorate_client::router::Credentials;
-use quorate_harness::attacks::http2::Api;
+use quorate_harness::attacks::client::{Api, Version};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, succeeds, wait_until};
@@ -22,8 +22,7 @@ pub(crate) enum Port {
     Mqtt,
     Ledger,
     Direct(Api),
-    /// Caddy speaks HTTP/2 on both sides, so that its clients share connections to the machine. It omits the headers
-    /// that identify a proxy, because the machine would refuse its requests.
+    /// Caddy speaks HTTP/2 to its clients. It does so to the etcd port too, where they therefore share connections.
     Caddy(Api),
 }
 
@@ -36,6 +35,10 @@ impl Port {
     ];
 
     pub(crate) const ETCD: &[Self] = &[Self::Direct(Api::Etcd), Self::Caddy(Api::Etcd)];
+
+    pub(crate) fn version(self) -> Version {
+        if let Self::Direct(api) = self { api.version() } else { Version::Http2 }
+    }
 
     pub(crate) fn api(self) -> Option<Api> {
         match self {
@@ -202,10 +205,11 @@ fn start_caddy(machines: &[Machine], proxies: &[[String; 2]]) -> Daemon {
         servers {\n protocols h1 h2c\n }\n}\n"
         .to_owned();
     for (machine, fronts) in machines.iter().zip(proxies) {
-        for (front, back) in fronts.iter().zip([&machine.http, &machine.etcd]) {
+        let backs = [format!("http://{}", machine.http), format!("h2c://{}", machine.etcd)];
+        for (front, back) in fronts.iter().zip(backs) {
             let (host, port) = front.split_once(':').unwrap();
-            text += &format!(":{port} {{\n bind {host}\n reverse_proxy h2c://{back} {{\n");
-            text += " header_up -X-Forwarded-For\n header_up -Via\n flush_interval -1\n }\n}\n";
+            text += &format!(":{port} {{\n bind {host}\n reverse_proxy {back} {{\n");
+            text += " flush_interval -1\n }\n}\n";
         }
     }
     let file = machines[0].path("Caddyfile");

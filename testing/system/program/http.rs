@@ -46,11 +46,10 @@ fn the_metrics_of_the_last_machine_say_that_the_cluster_does_not_serve() {
 }
 
 #[test]
-fn an_idle_connection_of_http_2_is_closed() {
+fn a_connection_without_a_request_is_closed() {
     let mut fleet = Fleet::new(1);
     let http = start(&mut fleet, &[]);
-    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    send(&http, preface_and_settings).read_to_end(&mut Vec::new()).unwrap();
+    send(&http, b"").read_to_end(&mut Vec::new()).unwrap();
 }
 
 #[test]

@@ -443,7 +443,7 @@ fn fleet_with_tls(more: &[&str]) -> Fleet {
 const MACHINE_TLS: [&str; 2] = ["--tls", "quorate-certs/machine"];
 
 #[test]
-fn the_http_port_prefers_http_1_so_that_no_proxy_shares_a_connection() {
+fn with_tls_a_client_that_offers_http_2_gets_http_1() {
     // Listen on all interfaces, because the port does not use TLS on a loopback address.
     let port = free_pair();
     let fleet = fleet_with_tls(&["--http", &format!("0.0.0.0:{port}")]);

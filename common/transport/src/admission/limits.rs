@@ -7,7 +7,7 @@
 //! | the state | 45 % up to 1 GiB, and 60 % of the rest |
 //! | requests and responses | 10 %, and a reserve of 1 % |
 //! | connections and handshakes, except those of devices | at most 17 % |
-//! | the growth of HTTP/2 connections | at most 4 % |
+//! | the growth of the etcd port's HTTP/2 connections | at most 2 % |
 //! | devices, and the messages that wait for them | at most 14 % |
 
 use std::sync::LazyLock;
@@ -58,9 +58,6 @@ pub const SHORT_BYTES_MAX: usize = 1 << 10;
 /// The same for a response of a gateway.
 pub const GATEWAY_REQUEST_BYTES: usize = 8 << 10;
 
-/// The most that a client can send on the HTTP port before its request is read.
-pub const HTTP_WINDOW_BYTES: usize = 64 << 10;
-
 /// The charge for a refusal that its client has not read yet.
 pub const REFUSAL_BYTES: usize = 2 << 10;
 
@@ -82,8 +79,6 @@ const _: () = {
         16 * USER_IN_FLIGHT_MAX <= REQUESTS_IN_FLIGHT_MAX && USER_IN_FLIGHT_MAX < USER_CALLS_MAX
     );
     assert!(SHORT_BYTES_MAX <= GATEWAY_REQUEST_BYTES);
-    // Half of the reserve is for ordinary requests, and must take several with a body.
-    assert!(4 * (GATEWAY_REQUEST_BYTES + HTTP_WINDOW_BYTES) <= RESERVE_BYTES / 2);
 };
 
 /// The limits that depend on the size of the memory.
@@ -173,11 +168,6 @@ impl Limits {
             |full: usize, full_at_mib: usize| (full * (memory / MIB) / full_at_mib).min(full);
         let user_bytes = (memory / 40).min(64 * MIB);
         let handshakes = scaled(512, 2_048);
-        let web = |connections| PortLimits {
-            handshake_growth_bytes: scaled(16 * MIB, 4_096),
-            connection_growth_bytes: memory / 64,
-            ..PortLimits::new(handshakes, scaled(connections, 4_096))
-        };
         // On a small machine, the program itself and its connections take a larger share.
         let set_aside = (memory_bytes / 4).min(256 * MIB as u64);
         Self {
@@ -188,8 +178,12 @@ impl Limits {
             call_bytes: (user_bytes / USER_CALLS_MAX).max(SHORT_BYTES_MAX),
             source_logins: handshakes / 2,
             native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 2_048)),
-            http: web(1_024),
-            etcd: web(2_048),
+            http: PortLimits::new(handshakes, scaled(1_024, 4_096)),
+            etcd: PortLimits {
+                handshake_growth_bytes: scaled(16 * MIB, 4_096),
+                connection_growth_bytes: memory / 64,
+                ..PortLimits::new(handshakes, scaled(2_048, 4_096))
+            },
             etcd_window_bytes: scaled(MIB, 2_048) as u32,
             etcd_streams: scaled(10_000, 1_024) as u32,
             read_turn_bytes: scaled(16 << 10, 1_024),
@@ -226,10 +220,8 @@ mod tests {
             let devices = limits.devices.sockets * DEVICE_BYTES + limits.device_queue_bytes;
             assert!(ports <= memory / 100 * 17 && devices <= memory / 100 * 14, "{limits:?}");
             let clients = limits.client_bytes + 2 * limits.reserve_bytes;
-            let growth = [limits.http, limits.etcd]
-                .map(|it| it.handshake_growth_bytes + it.connection_growth_bytes);
-            let growth: usize = growth.iter().sum();
-            assert!(growth <= memory / 100 * 4, "{limits:?}");
+            let growth = limits.etcd.handshake_growth_bytes + limits.etcd.connection_growth_bytes;
+            assert!(growth <= memory / 100 * 2, "{limits:?}");
             // A connection may use all its streams, and remember twice as many that were reset.
             assert!(
                 3 * limits.etcd_streams as usize * STREAM_GROWTH_BYTES

@@ -133,8 +133,7 @@ pub struct Tls {
 pub enum Audience {
     /// Ordinary programs, which must use TLS 1.3.
     Programs,
-    /// HTTP clients, which get HTTP/1.1 if they offer it. With HTTP/2, a proxy would put several users on one connection,
-    /// which one malformed header closes.
+    /// Clients of the HTTP port, which speaks only HTTP/1.1.
     Web,
     /// Devices. Many support only TLS 1.2, and some request a vendor-specific application protocol (ALPN).
     Devices,
@@ -453,7 +452,7 @@ fn acceptor(
     // Quorate's own processes do not negotiate a protocol.
     let (versions, protocols): (&[_], &[&str]) = match audience {
         Audience::Programs => (&[&TLS13], &["h2", "http/1.1"]),
-        Audience::Web => (&[&TLS13], &["http/1.1", "h2"]),
+        Audience::Web => (&[&TLS13], &["http/1.1"]),
         Audience::Devices => (&[&TLS13, &TLS12], &[]),
     };
     let verifier = WebPkiClientVerifier::builder_with_provider(authority, provider.clone())

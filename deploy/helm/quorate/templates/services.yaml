@@ -30,7 +30,8 @@ spec:
     - { name: server, port: 4747, targetPort: server }
     - { name: http, port: 4780, targetPort: http }
     {{- if .Values.etcd.enabled }}
-    - { name: etcd, port: 2379, targetPort: etcd }
+    # A service mesh would otherwise put its clients on shared HTTP/2 connections, which each of them can close.
+    - { name: etcd, port: 2379, targetPort: etcd, appProtocol: tcp }
     {{- end }}
     {{- if .Values.mqtt.enabled }}
     - { name: mqtt, port: {{ include "quorate.tlsSecret" . | empty | ternary 1883 8883 }}, targetPort: mqtt }

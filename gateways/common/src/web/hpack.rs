@@ -39,14 +39,9 @@ pub(super) struct HeaderTable {
     /// The newest is first. `None` stands for a header that the h2 crate stores.
     entries: VecDeque<Option<Box<Pseudo>>>,
     pub(super) bytes: usize,
-    replaces_authority: bool,
 }
 
 impl HeaderTable {
-    pub(super) fn new(replaces_authority: bool) -> Self {
-        Self { replaces_authority, ..Self::default() }
-    }
-
     /// Returns `None` if the block is malformed or too long.
     pub(super) fn rewrite(&mut self, mut block: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::with_capacity(block.len() + 64);
@@ -88,7 +83,8 @@ impl HeaderTable {
                 return Some(());
             }
         };
-        let is_replaced = self.replaces_authority && name == [AUTHORITY_INDEX as u8];
+        // Old Go clients send an authority such as `#initially=[http://10.0.0.1:2379]`, for which hyper would reset their streams.
+        let is_replaced = name == [AUTHORITY_INDEX as u8];
         let pseudo =
             Pseudo { name, value: if is_replaced { b"\x01x".into() } else { value.into() } };
         pseudo.put(output);
@@ -176,7 +172,7 @@ mod tests {
 
     #[test]
     fn pseudo_headers_become_literals_and_the_others_move_up() {
-        let mut table = HeaderTable::new(true);
+        let mut table = HeaderTable::default();
         let blocks: [(&[u8], &[u8]); 6] = [
             (b"\x3f\xe1\x1f\x83\x40\x01n\x01v", b"\x3f\xe1\x1f\x83\x40\x01n\x01v"),
             (b"\x44\x02/a\x41\x0b#initially=", b"\x04\x02/a\x01\x01x"),

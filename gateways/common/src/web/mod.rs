@@ -1,7 +1,6 @@
-//! Serves one HTTP/1 or HTTP/2 connection, for the HTTP and etcd gateways.
+//! Serves one connection to the HTTP port or the etcd port. Only the etcd port speaks HTTP/2, which gRPC needs.
 //!
-//! Every request is charged here, before its task starts, and every response is charged until it is written. A request that
-//! a proxy has forwarded over HTTP/2 is [refused](Refusal::SharedConnection).
+//! Every request is charged here, before its task starts, and every response is charged until it is written.
 //!
 //! * `output`: charges a response, and ends a stream whose client has stopped reading.
 //! * `socket`: does the same for a whole connection, and shares the thread between connections.
@@ -22,15 +21,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
-use hyper::header::{FORWARDED, HeaderName, VIA};
 use hyper::service::service_fn;
-use hyper::{Request, Response, Version};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use quorate_transport::admission::account::{Urgency, accounts};
 use quorate_transport::admission::budget::Budget;
 use quorate_transport::admission::limits::{
-    DATA_GROWTH_BYTES, GATEWAY_REQUEST_BYTES, REFUSAL_BYTES, STREAM_GROWTH_BYTES,
+    DATA_GROWTH_BYTES, GATEWAY_REQUEST_BYTES, REFUSAL_BYTES, STREAM_GROWTH_BYTES, limits,
 };
 use quorate_transport::listen::port::Visitor;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -69,17 +67,6 @@ pub struct Head {
     pub extra_bytes: usize,
 }
 
-/// The reason why a request is refused before its protocol handles it.
-#[derive(Clone, Copy, Debug)]
-pub enum Refusal {
-    /// The request's account has no room for it.
-    OverBudget,
-    /// A proxy has forwarded the request over HTTP/2, and may send the requests of other clients on the same connection.
-    /// HTTP/2 defends itself by closing a whole connection, for example after one malformed header or many tiny frames.
-    /// So any client of the proxy could interrupt all the others.
-    SharedConnection,
-}
-
 pub type ResponseFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
 /// The protocol of one port.
@@ -89,19 +76,14 @@ pub trait Protocol: Send + Sync + 'static {
     /// A connection is closed after between one and two times this long without a request.
     const IDLE_TIMEOUT: Option<Duration>;
 
-    /// Whether the `:authority` of each HTTP/2 request is replaced with `x`.
-    const REPLACES_AUTHORITY: bool = false;
-
-    /// The maximum number of requests in flight on one HTTP/2 connection.
-    fn streams_max() -> u32;
-
-    fn configure(server: &mut auto::Builder<Executor>);
+    fn configure(server: auto::Builder<Executor>) -> auto::Builder<Executor>;
 
     fn logins(&self) -> &Logins;
 
     fn describe(request: &Request<Incoming>) -> Head;
 
-    fn refuse(&self, request: &Request<Incoming>, why: Refusal) -> Response<Self::Body>;
+    /// Returns the response to a request for which its account has no room.
+    fn refuse(&self, request: &Request<Incoming>) -> Response<Self::Body>;
 
     fn respond(
         self: Arc<Self>,
@@ -133,10 +115,10 @@ pub async fn serve<P: Protocol>(
     server.http1().writev(true);
     server
         .http2()
-        .max_concurrent_streams(P::streams_max())
+        .max_concurrent_streams(limits().etcd_streams)
         .max_send_buf_size(4 * SLICE_BYTES)
         .max_pending_accept_reset_streams(CANCELLED_MAX);
-    P::configure(&mut server);
+    let server = P::configure(server);
     let refusals = accounts().refusals.part(usize::MAX);
     let abandoned = Arc::new(AtomicUsize::new(0));
     let (must_renew, late_requests) = (Notify::new(), AtomicUsize::new(0));
@@ -154,17 +136,17 @@ pub async fn serve<P: Protocol>(
         }
         let version = request.version();
         let (charge, responding) = match admit(&*protocol, &visitor, &request) {
-            Ok(arrival) => (
+            Some(arrival) => (
                 Charge::Request(arrival.ticket.clone()),
                 protocol.clone().respond(request, arrival),
             ),
-            Err(why) => {
+            None => {
                 // The client keeps sending requests, but does not read their refusals.
                 if refusals.held() > 0 && !refusals.has_room() {
                     visitor.slot.evict();
                 }
                 let refusal: ResponseFuture<_> =
-                    Box::pin(std::future::ready(protocol.refuse(&request, why)));
+                    Box::pin(std::future::ready(protocol.refuse(&request)));
                 (Charge::Refusal(Arc::new(refusals.hold(REFUSAL_BYTES))), refusal)
             }
         };
@@ -173,12 +155,8 @@ pub async fn serve<P: Protocol>(
     });
     let turn = ReadTurn::default();
     let on_frames =
-        report_growth::<P>(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
-    let socket = Filtered::new(
-        socket,
-        HeaderTable::new(P::REPLACES_AUTHORITY),
-        report_peak(visitor.clone()),
-    );
+        report_growth(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
+    let socket = Filtered::new(socket, HeaderTable::default(), report_peak(visitor.clone()));
     let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_frames)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
@@ -201,28 +179,19 @@ pub async fn serve<P: Protocol>(
     let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;
 }
 
-/// Charges a request to its account.
+/// Charges a request to its account. Returns `None` if the account has no room.
 fn admit<P: Protocol>(
     protocol: &P,
     visitor: &Arc<Visitor>,
     request: &Request<Incoming>,
-) -> Result<Arrival, Refusal> {
-    if request.version() == Version::HTTP_2 && is_forwarded(request) {
-        return Err(Refusal::SharedConnection);
-    }
+) -> Option<Arrival> {
     let Head { credentials, urgency, extra_bytes } = P::describe(request);
     let bytes = GATEWAY_REQUEST_BYTES + head_bytes(request) + extra_bytes;
-    protocol.logins().admit(visitor, credentials, (bytes, urgency)).ok_or(Refusal::OverBudget)
-}
-
-fn is_forwarded(request: &Request<Incoming>) -> bool {
-    static PROXY_HEADERS: [HeaderName; 3] =
-        [FORWARDED, VIA, HeaderName::from_static("x-forwarded-for")];
-    request.headers().keys().any(|name| PROXY_HEADERS.contains(name))
+    protocol.logins().admit(visitor, credentials, (bytes, urgency))
 }
 
 /// Returns a function that tells the port's table how much an HTTP/2 connection has grown.
-fn report_growth<P: Protocol>(
+fn report_growth(
     visitor: Arc<Visitor>,
     refusals: Arc<Budget>,
     served: Arc<AtomicUsize>,
@@ -233,7 +202,7 @@ fn report_growth<P: Protocol>(
         let unserved = frames.streams.saturating_sub(served.load(Ordering::Relaxed));
         let running = visitor.slot.requests() + refusals.held() / REFUSAL_BYTES;
         // The h2 crate remembers at most this many.
-        let reset = frames.recent_resets().min(2 * P::streams_max() as usize);
+        let reset = frames.recent_resets().min(2 * limits().etcd_streams as usize);
         let ended = reset + blocked + abandoned.load(Ordering::Relaxed);
         most_streams = most_streams.max(unserved + running + ended);
         most_data = most_data.max(frames.unread_data);

@@ -1,14 +1,21 @@
-//! An HTTP/2 client that can misbehave, and the requests of the HTTP and etcd ports.
+//! An HTTP client that can misbehave, and the requests of the HTTP and etcd ports.
 
+use std::any::Any;
 use std::error::Error;
 use std::net::Ipv4Addr;
+use std::pin::Pin;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use h2::RecvStream;
-use h2::client::{ResponseFuture, SendRequest};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
@@ -35,10 +42,8 @@ pub struct Ask {
     pub path: String,
     pub headers: Vec<(&'static str, String)>,
     pub body: Bytes,
-    /// Whether the client never sends the end of the body.
+    /// Whether the client never sends the end of the body. Only for HTTP/2.
     pub is_endless: bool,
-    /// The maximum size of each piece in which the body is sent.
-    pub piece_bytes: usize,
 }
 
 impl Ask {
@@ -49,7 +54,6 @@ impl Ask {
             headers: Vec::new(),
             body: Bytes::new(),
             is_endless: false,
-            piece_bytes: usize::MAX,
         }
     }
 
@@ -64,48 +68,95 @@ impl Ask {
     }
 }
 
-/// One connection, which closes when this value is dropped.
-#[derive(Debug)]
-pub struct Http2 {
-    sender: SendRequest<Bytes>,
-    _connection: JoinSet<()>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Version {
+    Http1,
+    Http2,
 }
 
-impl Http2 {
-    pub async fn open(address: &str, from: Ipv4Addr) -> Outcome<Self> {
-        Self::with_window(address, from, WINDOW_BYTES).await
+/// A client for parallel requests. Its connections close when it is dropped.
+#[derive(Debug)]
+pub struct HttpClient(Connections);
+
+#[derive(Debug)]
+enum Connections {
+    /// A request takes an idle connection, or opens another one.
+    Http1 { address: String, from: Ipv4Addr, open: Mutex<Vec<http1::SendRequest<Full<Bytes>>>> },
+    /// All requests share one connection.
+    Http2 { sender: h2::client::SendRequest<Bytes>, _connection: JoinSet<()> },
+}
+
+/// The status and the unread body of a response that has yet to arrive.
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Outcome<(u16, ResponseBody)>> + Send>>;
+
+#[derive(Debug)]
+pub enum ResponseBody {
+    Http1(Incoming),
+    Http2(RecvStream),
+}
+
+impl HttpClient {
+    pub async fn open(address: &str, from: Ipv4Addr, version: Version) -> Outcome<Self> {
+        match version {
+            Version::Http1 => {
+                let open = Mutex::new(vec![open_http_1(address, from).await?]);
+                Ok(Self(Connections::Http1 { address: address.to_owned(), from, open }))
+            }
+            Version::Http2 => Self::with_window(address, from, WINDOW_BYTES).await,
+        }
     }
 
-    /// With a window of zero, the other end can send the heads of responses, but no bodies.
+    /// Opens an HTTP/2 connection. With a window of zero, the other end can send the heads of responses, but no bodies.
     pub async fn with_window(address: &str, from: Ipv4Addr, bytes: u32) -> Outcome<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
         let (sender, connection) = builder.handshake(connect(address, from).await?).await?;
         let mut task = JoinSet::new();
         task.spawn(async move { drop(connection.await) });
-        Ok(Self { sender, _connection: task })
+        Ok(Self(Connections::Http2 { sender, _connection: task }))
     }
 
-    pub async fn send(&self, mut ask: Ask) -> Outcome<ResponseFuture> {
-        let uri = format!("http://localhost{}", ask.path);
-        let mut request = http::Request::builder().method(ask.method).uri(uri);
+    pub async fn send(&self, ask: Ask) -> Outcome<ResponseFuture> {
+        let mut request = http::Request::builder().method(ask.method);
         for (name, value) in ask.headers {
             request = request.header(name, value);
         }
-        let mut sender = self.sender.clone().ready().await?;
-        let (response, mut body) = sender.send_request(request.body(())?, ask.body.is_empty())?;
-        while !ask.body.is_empty() {
-            let piece = ask.body.split_to(ask.piece_bytes.min(ask.body.len()));
-            // Fails if the response has come already.
-            let _ = body.send_data(piece, ask.body.is_empty() && !ask.is_endless);
+        match &self.0 {
+            Connections::Http1 { address, from, open } => {
+                let idle = open.lock().extract_if(.., |it| it.is_ready()).next();
+                let mut sender = match idle {
+                    Some(sender) => sender,
+                    None => open_http_1(address, *from).await?,
+                };
+                let request = request.uri(ask.path).header("host", "localhost");
+                let response = sender.send_request(request.body(Full::new(ask.body))?);
+                let mut open = open.lock();
+                open.retain(|it| !it.is_closed());
+                open.push(sender);
+                Ok(Box::pin(async {
+                    let response = response.await?;
+                    Ok((response.status().as_u16(), ResponseBody::Http1(response.into_body())))
+                }))
+            }
+            Connections::Http2 { sender, .. } => {
+                let request = request.uri(format!("http://localhost{}", ask.path)).body(())?;
+                let mut sender = sender.clone().ready().await?;
+                let (response, mut body) = sender.send_request(request, ask.body.is_empty())?;
+                if !ask.body.is_empty() {
+                    // Fails if the response has come already.
+                    let _ = body.send_data(ask.body, !ask.is_endless);
+                }
+                Ok(Box::pin(async {
+                    let response = response.await?;
+                    Ok((response.status().as_u16(), ResponseBody::Http2(response.into_body())))
+                }))
+            }
         }
-        Ok(response)
     }
 
     /// Returns the status of a response, and its unread body.
-    pub async fn start(&self, ask: Ask) -> Outcome<(u16, RecvStream)> {
-        let response = self.send(ask).await?.await?;
-        Ok((response.status().as_u16(), response.into_body()))
+    pub async fn start(&self, ask: Ask) -> Outcome<(u16, ResponseBody)> {
+        self.send(ask).await?.await
     }
 
     pub async fn call(&self, ask: Ask) -> Outcome<(u16, String)> {
@@ -126,10 +177,50 @@ impl Http2 {
     }
 }
 
-pub async fn next_piece(body: &mut RecvStream) -> Outcome<Option<Bytes>> {
-    let Some(piece) = body.data().await.transpose()? else { return Ok(None) };
-    body.flow_control().release_capacity(piece.len())?;
-    Ok(Some(piece))
+async fn open_http_1(address: &str, from: Ipv4Addr) -> Outcome<http1::SendRequest<Full<Bytes>>> {
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(connect(address, from).await?)).await?;
+    tokio::spawn(connection);
+    sender.ready().await?;
+    Ok(sender)
+}
+
+pub async fn next_piece(body: &mut ResponseBody) -> Outcome<Option<Bytes>> {
+    match body {
+        ResponseBody::Http1(body) => {
+            Ok(body.frame().await.transpose()?.and_then(|frame| frame.into_data().ok()))
+        }
+        ResponseBody::Http2(body) => {
+            let Some(piece) = body.data().await.transpose()? else { return Ok(None) };
+            body.flow_control().release_capacity(piece.len())?;
+            Ok(Some(piece))
+        }
+    }
+}
+
+/// Sends a request `count` times on one new connection of an attacker, and reads none of the bodies. The
+/// connection closes when the result is dropped.
+pub async fn ask_unread(
+    address: &str,
+    version: Version,
+    ask: &Ask,
+    count: usize,
+) -> Outcome<Box<dyn Any>> {
+    if version == Version::Http1 {
+        let headers = ask.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
+        let headers: String = headers.collect();
+        let head =
+            format!("{} {} HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n", ask.method, ask.path);
+        let mut stream = connect(address, FOE).await?;
+        stream.write_all(head.repeat(count).as_bytes()).await?;
+        return Ok(Box::new(stream));
+    }
+    let client = HttpClient::with_window(address, FOE, 0).await?;
+    let mut responses = Vec::new();
+    for _ in 0..count {
+        responses.push(client.send(ask.clone()).await?);
+    }
+    Ok(Box::new((client, responses)))
 }
 
 /// The same operations on the HTTP port, and on the JSON gateway of the etcd port.
@@ -140,6 +231,11 @@ pub enum Api {
 }
 
 impl Api {
+    /// Returns the newest version of HTTP that the port speaks.
+    pub fn version(self) -> Version {
+        if self == Self::Http { Version::Http1 } else { Version::Http2 }
+    }
+
     pub fn with_token(self, ask: Ask, token: &str) -> Ask {
         ask.authorized(if self == Self::Http {
             format!("Bearer {token}")

@@ -1,5 +1,5 @@
 //! The machine that the attack tests and the attack benchmark run against, and HTTP clients for it.
 
-pub mod http2;
+pub mod client;
 pub mod machine;
 pub mod web;

@@ -1,5 +1,6 @@
-//! The admission control of the HTTP and etcd ports. One HTTP/2 connection stands for a proxy with several users.
+//! The admission control of the HTTP and etcd ports. One `HttpClient` stands for a proxy with several users.
 
+use std::net::Ipv4Addr;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +10,9 @@ use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command as Change, Delete, Operation, Put, Range, Txn};
 use quorate_client::{Client, LeaseId};
 use quorate_gateway::{Delivery, Feed, Subscriber};
-use quorate_harness::attacks::http2::{Api, Ask, FOE, FRIEND, Http2, connect, next_piece};
+use quorate_harness::attacks::client::{
+    Api, Ask, FOE, FRIEND, HttpClient, ResponseBody, ask_unread, connect, next_piece,
+};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{
@@ -27,11 +30,15 @@ use crate::block_on;
 
 const APIS: [Api; 2] = [Api::Http, Api::Etcd];
 
-pub(super) fn address(machine: &Machine, api: Api) -> &str {
+fn address(machine: &Machine, api: Api) -> &str {
     if api == Api::Http { &machine.http } else { &machine.etcd }
 }
 
-pub(super) fn tokens(machine: &Machine) -> [String; 2] {
+async fn open(machine: &Machine, api: Api, from: Ipv4Addr) -> HttpClient {
+    HttpClient::open(address(machine, api), from, api.version()).await.unwrap()
+}
+
+fn tokens(machine: &Machine) -> [String; 2] {
     ["alice", "bob"].map(|user| web::token(&machine.etcd, user, PASSWORD))
 }
 
@@ -42,12 +49,12 @@ fn metric(machine: &Machine, name: &str) -> usize {
 }
 
 #[test]
-fn parallel_uploads_over_one_connection_all_succeed() {
+fn parallel_uploads_all_succeed() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         let [alice, _] = tokens(&machine);
         for api in APIS {
-            let connection = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let connection = open(&machine, api, FRIEND).await;
             let upload = api.write(&alice, "app/k", &[b'x'; 100_000]);
             let uploads = try_join_all((0..32).map(|_| connection.succeed(upload.clone())));
             timeout(SHORT_TIMEOUT, uploads).await.unwrap().unwrap();
@@ -56,7 +63,7 @@ fn parallel_uploads_over_one_connection_all_succeed() {
 }
 
 #[test]
-fn wrong_passwords_hold_up_no_other_user_of_their_connection() {
+fn wrong_passwords_hold_up_no_other_user_of_their_proxy() {
     const GUESSES: usize = 30;
     block_on(async {
         let machine = Machine::with_passwords().await;
@@ -64,7 +71,7 @@ fn wrong_passwords_hold_up_no_other_user_of_their_connection() {
         for api in APIS {
             let logged = || machine.log().matches("wrong password for user alice").count();
             let before = logged();
-            let proxy = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let proxy = open(&machine, api, FRIEND).await;
             let _guesses = try_join_all((0..GUESSES).map(|_| proxy.send(api.guess("alice")))).await;
             proxy.succeed(api.write(&bob, "app/k", &[b'x'; 100_000])).await.unwrap();
             assert!(logged() - before < GUESSES / 2, "{api:?}: the write waited for the guesses");
@@ -125,21 +132,20 @@ fn guesses_at_a_password_do_not_make_the_renewals_of_its_user_wait_for_a_check()
 }
 
 #[test]
-fn a_body_that_trickles_in_during_a_login_or_after_a_refusal_does_not_close_its_connection() {
+fn only_the_etcd_port_speaks_http_2_and_it_serves_requests_that_a_proxy_forwards() {
     block_on(async {
         let machine = Machine::with_passwords().await;
-        let [_, bob] = tokens(&machine);
-        let proxy = Http2::open(&machine.http, FRIEND).await.unwrap();
-        for (mut ask, status) in
-            [(Api::Http.guess("alice"), 401), (Ask::new("POST", "/v1/openapi.json"), 405)]
-        {
-            (ask.body, ask.piece_bytes) = (vec![0; 2_000].into(), 1);
-            let refusals = try_join_all((0..20).map(|_| proxy.start(ask.clone()))).await.unwrap();
-            assert_eq!(Vec::from_iter(refusals.iter().map(|it| it.0)), [status; 20]);
-            // This body ends after the others.
-            let write = Ask { piece_bytes: 1, ..Api::Http.write(&bob, "app/k", &[0; 2_000]) };
-            proxy.succeed(write).await.unwrap();
+        let [alice, _] = tokens(&machine);
+        for api in APIS {
+            let mut write = api.write(&alice, "app/k", b"v");
+            write.headers.extend([("x-forwarded-for", "::1".into()), ("via", "2 proxy".into())]);
+            open(&machine, api, FRIEND).await.succeed(write).await.unwrap();
         }
+        let over_http_2 = async {
+            let client = HttpClient::with_window(&machine.http, FRIEND, 1_000).await?;
+            client.start(Api::Http.health()).await
+        };
+        assert!(over_http_2.await.is_err());
     });
 }
 
@@ -155,23 +161,21 @@ fn cancelled_requests_do_not_close_their_connection() {
     let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x01\x09localhost\x04\x07/readyz");
     block_on(async {
         let machine = Machine::plain().await;
-        for api in APIS {
-            let mut proxy = connect(address(&machine, api), FRIEND).await.unwrap();
-            let mut input =
-                [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
-            for stream in (1..101).step_by(2) {
-                input.extend([get(stream), frame(RESET, 0, stream, &[0, 0, 0, 8])].concat());
-            }
-            proxy.write_all(&[input, get(101)].concat()).await.unwrap();
-            let mut head = [0; 9];
-            while head[5..] != [0, 0, 0, 101] {
-                proxy.read_exact(&mut head).await.unwrap();
-                assert_ne!(head[3], GO_AWAY, "{api:?}");
-                let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
-                proxy.read_exact(&mut payload).await.unwrap();
-            }
-            assert_eq!(head[3], HEADERS, "{api:?}");
+        let mut proxy = connect(&machine.etcd, FRIEND).await.unwrap();
+        let mut input =
+            [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+        for stream in (1..101).step_by(2) {
+            input.extend([get(stream), frame(RESET, 0, stream, &[0, 0, 0, 8])].concat());
         }
+        proxy.write_all(&[input, get(101)].concat()).await.unwrap();
+        let mut head = [0; 9];
+        while head[5..] != [0, 0, 0, 101] {
+            proxy.read_exact(&mut head).await.unwrap();
+            assert_ne!(head[3], GO_AWAY);
+            let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+            proxy.read_exact(&mut payload).await.unwrap();
+        }
+        assert_eq!(head[3], HEADERS);
     });
 }
 
@@ -180,12 +184,12 @@ fn a_connection_that_cancels_every_response_unread_is_closed() {
     block_on(async {
         let machine = Machine::plain().await;
         for (window, is_closed) in [(0, true), (1_000, false)] {
-            let connection = Http2::with_window(&machine.etcd, FOE, window).await.unwrap();
+            let connection = HttpClient::with_window(&machine.etcd, FOE, window).await.unwrap();
             let cancelling = async {
                 for _ in 0..1_500 {
                     let (_, mut body) = connection.start(Ask::new("GET", "/version")).await.ok()?;
                     if window > 0 {
-                        body.data().await?.ok()?;
+                        next_piece(&mut body).await.ok()??;
                     }
                 }
                 Some(())
@@ -218,7 +222,7 @@ fn connections_with_too_many_short_data_frames_are_closed() {
 fn assert_growth_is_limited(connections: usize, frames: &[u8]) {
     block_on(async {
         let machine = Machine::plain().await;
-        let neighbour = Http2::with_window(&machine.etcd, FOE, 1_000).await.unwrap();
+        let neighbour = HttpClient::with_window(&machine.etcd, FOE, 1_000).await.unwrap();
         let input = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0", frames].concat();
         let attack = async || {
             let mut socket = tokio::net::TcpStream::connect(&machine.etcd).await.unwrap();
@@ -237,7 +241,7 @@ fn a_byte_after_a_large_message_does_not_keep_that_message_in_memory() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         let [alice, _] = tokens(&machine);
-        let connection = Http2::open(&machine.etcd, FRIEND).await.unwrap();
+        let connection = open(&machine, Api::Etcd, FRIEND).await;
         // A progress request with an unknown field of 1 MiB, and the first byte of another message.
         let message = [&[0x1a, 0, 0x7a, 0x80, 0x80, 0x40][..], &vec![0; 1 << 20]].concat();
         let mut watch = Api::Etcd.watch(&alice, "");
@@ -263,21 +267,23 @@ fn anonymous_clients_that_never_read_hold_little_memory_and_shut_out_no_other_ad
     block_on(async {
         let machine = Machine::with_passwords().await;
         let before = rss_anon_bytes(machine.pid());
-        let mut open = Vec::new();
+        let mut held = Vec::new();
         for api in APIS {
             for _ in 0..200 {
-                let connection = Http2::with_window(address(&machine, api), FOE, 0).await.unwrap();
                 let ask =
                     Ask::new("GET", if api == Api::Http { "/dashboard.css" } else { "/version" });
-                let heads = join_all((0..32).map(|_| connection.start(ask.clone()))).await;
-                open.push((connection, heads));
+                held.push(ask_unread(address(&machine, api), api.version(), &ask, 32).await);
             }
+        }
+        // This response comes after the machine has read the earlier connections.
+        for api in APIS {
+            open(&machine, api, FOE).await.succeed(api.health()).await.unwrap();
         }
         assert!(metric(&machine, "quorate_client_bytes") < 2 * limits().user_bytes);
         let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
         assert!(grown < 96 << 20, "it grew by {} MiB", grown >> 20);
         for api in APIS {
-            let other = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+            let other = open(&machine, api, FRIEND).await;
             other.succeed(api.public()).await.unwrap();
             other.succeed(api.health()).await.unwrap();
         }
@@ -290,7 +296,7 @@ fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
         let machine = Machine::with_passwords().await;
         let mut held = Vec::new();
         for path in ["/version", "/livez"] {
-            let flood = Http2::with_window(&machine.etcd, FOE, 0).await.unwrap();
+            let flood = HttpClient::with_window(&machine.etcd, FOE, 0).await.unwrap();
             let mut ask = Ask::new("GET", path);
             // This header fits into HTTP/2's table, so it is sent and decoded only once.
             ask.headers.push(("padding", "x".repeat(2_900)));
@@ -304,7 +310,7 @@ fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
             held.push((flood, responses));
         }
         for api in APIS {
-            let probe = Http2::open(address(&machine, api), FOE).await.unwrap();
+            let probe = open(&machine, api, FOE).await;
             probe.succeed(api.health()).await.unwrap();
         }
     });
@@ -343,7 +349,7 @@ fn a_large_write_ends_none_of_a_users_many_watches() {
             let mut watches = Vec::new();
             let mut connections = Vec::new();
             for _ in 0..4 {
-                let connection = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+                let connection = open(&machine, api, FRIEND).await;
                 let begun = (0..25).map(|_| connection.start(api.watch(&alice, "app/k")));
                 watches.extend(try_join_all(begun).await.unwrap());
                 connections.push(connection);
@@ -450,10 +456,9 @@ fn a_user_has_one_account_for_all_ports_and_can_always_renew_a_lease() {
         let client = machine.client("alice").await;
         let grant = Change::Grant { lease: LeaseId(7), ttl: Millis(600_000), key: None };
         client.router().command(grant, ChangeOptions::default()).await.unwrap();
-        let open = |api| Http2::open(address(&machine, api), FRIEND);
 
         // Uploads on the etcd port that never end use up Alice's account.
-        let etcd = open(Api::Etcd).await.unwrap();
+        let etcd = open(&machine, Api::Etcd, FRIEND).await;
         let mut upload = Api::Etcd.write(&alice, "app/k", &vec![0; 1 << 20]);
         upload.is_endless = true;
         let count = limits().user_bytes / (upload.body.len() + (16 << 10));
@@ -472,7 +477,11 @@ fn a_user_has_one_account_for_all_ports_and_can_always_renew_a_lease() {
             uploads
                 .extend(try_join_all((0..200).map(|_| etcd.send(upload.clone()))).await.unwrap());
             for api in APIS {
-                match open(api).await.unwrap().call(api.write(&alice, "app/k", b"v")).await.unwrap()
+                match open(&machine, api, FRIEND)
+                    .await
+                    .call(api.write(&alice, "app/k", b"v"))
+                    .await
+                    .unwrap()
                 {
                     (429, _) => {}
                     (_, text) => return Err(text),
@@ -481,7 +490,7 @@ fn a_user_has_one_account_for_all_ports_and_can_always_renew_a_lease() {
             Ok(())
         })
         .await;
-        let ports = [open(Api::Http).await.unwrap(), etcd];
+        let ports = [open(&machine, Api::Http, FRIEND).await, etcd];
         for (api, port) in APIS.into_iter().zip(&ports) {
             port.succeed(api.renew(&alice, 7)).await.unwrap();
             port.succeed(api.write(&bob, "app/k", b"v")).await.unwrap();
@@ -504,16 +513,18 @@ fn a_stream_that_is_not_read_ends_and_the_others_of_its_connection_continue() {
         let [alice, bob] = tokens(&machine);
         let client = machine.client("bob").await;
         client.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
-        let stall = async |api: Api| {
-            let proxy = Http2::open(address(&machine, api), FRIEND).await.unwrap();
+        let api = Api::Etcd;
+        let stall = async {
+            let proxy = open(&machine, api, FRIEND).await;
             let (_, mut quiet) = proxy.start(api.watch(&bob, "app/quiet")).await.unwrap();
             let began = Instant::now();
-            let (_, mut unread) = proxy.start(api.read(&alice, "app/large")).await.unwrap();
+            let (_, unread) = proxy.start(api.read(&alice, "app/large")).await.unwrap();
+            let ResponseBody::Http2(mut unread) = unread else { unreachable!() };
             while let Some(Ok(_)) = unread.data().await {}
-            assert!(began.elapsed() >= UNREAD_TIMEOUT, "{api:?}");
+            assert!(began.elapsed() >= UNREAD_TIMEOUT);
             proxy.succeed(api.write(&bob, "app/quiet", b"the end")).await.unwrap();
             let mut events = String::new();
-            while !events.contains("the end") && !events.contains("dGhlIGVuZA") {
+            while !events.contains("dGhlIGVuZA") {
                 events += &String::from_utf8_lossy(&next_piece(&mut quiet).await.unwrap().unwrap());
             }
         };
@@ -521,7 +532,7 @@ fn a_stream_that_is_not_read_ends_and_the_others_of_its_connection_continue() {
         let mut frozen = connect(&machine.http, FRIEND).await.unwrap();
         let ask = format!("GET /v1/kv/app/large HTTP/1.1\r\nAuthorization: Bearer {alice}\r\n\r\n");
         frozen.write_all(ask.repeat(20).as_bytes()).await.unwrap();
-        timeout(UNREAD_TIMEOUT + SHORT_TIMEOUT, join_all(APIS.map(stall))).await.unwrap();
+        timeout(UNREAD_TIMEOUT + SHORT_TIMEOUT, stall).await.unwrap();
         until("its memory is free", async || match metric(&machine, "quorate_client_bytes") {
             bytes if bytes < 1 << 19 => Ok(()),
             bytes => Err(bytes.to_string()),
@@ -579,7 +590,7 @@ fn the_audit_log_has_logins_tokens_and_denials_with_their_address_and_certificat
         let [machine] = &machines;
         let [alice, _] = tokens(machine);
         for api in APIS {
-            let connection = Http2::open(address(machine, api), FOE).await.unwrap();
+            let connection = open(machine, api, FOE).await;
             assert_eq!(connection.call(api.write(&alice, "secret", b"v")).await.unwrap().0, 403);
         }
         machine.refuses("bob", &["read", "secret"], "permission denied");

@@ -4,7 +4,6 @@
 //! * [`unauthenticated`]: unauthenticated clients.
 //! * [`neighbours`]: one user against the others.
 //! * [`admission`]: the limits of the HTTP and etcd ports.
-//! * [`proxies`]: requests that a reverse proxy forwards.
 //! * [`ending`]: new passwords, removed users and revoked certificates.
 //! * [`keeping`]: users survive disaster recovery, changes are logged, and files are private.
 
@@ -12,5 +11,4 @@ mod admission;
 mod ending;
 mod keeping;
 mod neighbours;
-mod proxies;
 mod unauthenticated;
