@@ -7,11 +7,11 @@ use quorate_archive::core::{
     Archive, Damage, Error, Flaw, Folder, Inspection, Point, Replay, Restored, Span, Until,
 };
 use quorate_archive::layer::{Address, KeyArgs, Storage};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::lines::change_lines;
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{json_line, print_data, print_message, progress, progress_bar};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::lines::change_lines;
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{json_line, print_data, print_message, progress, progress_bar};
 use quorate_node::shell::offline::SavedState;
 use quorate_protocol::command::{Range, WatchPosition, WatchScope};
 use quorate_protocol::ids::{ClusterId, Revision};

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 
 const PROGRAM: &str = "quorate-ledger";
 

@@ -10,8 +10,7 @@
 //! * `ledger`: users of the separate program `quorate-ledger`.
 //!
 //! `args` defines the command line, and `sources` and `archive` read states without a cluster.
-//! Two more crates are in this folder: `common` has the code that the commands share,
-//! and `local` runs the cluster for `up` and `demo`.
+//! The code that these commands share with those of the layers is in `cli-support/`.
 //!
 //! The protocol is in the libraries, not here. The commands of a layer, such as `device`, `spool` and `sink`, are in its crate.
 
@@ -36,20 +35,20 @@ use clap::CommandFactory;
 use admin::{certs, doctor, machine, recover, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, UpgradeCommand, invocation};
 use data::running;
-use quorate_cli_common::args::ConnectArgs;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::{connect, context, logging, output};
+use quorate_cli_io::args::ConnectArgs;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::{connect, context, logging, output};
 
 fn main() -> ExitCode {
-    quorate_cli_common::invocation::main(invocation::parse, run)
+    quorate_cli_io::invocation::main(invocation::parse, run)
 }
 
 fn run(command: Command) -> Result<Code, Failure> {
     match command {
         Command::Demo => demo::demo(),
         Command::Up(args) => up::up(args),
-        Command::Down { data } => block_on(quorate_local::control::down(
+        Command::Down { data } => block_on(quorate_local_cluster::control::down(
             &data.unwrap_or_else(connect::data_dir),
             "quorate up",
         )),

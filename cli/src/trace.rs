@@ -16,11 +16,11 @@ use quorate_trace_viewer::{Limits, Trace, view};
 
 use crate::args::{Record, TraceCommand};
 use quorate_admin::recording::{Recorded, Recording};
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message};
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{print_data, print_message};
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::signals::Signals;
 use quorate_traces::chrome::SPANS_EXTENSION;
 use quorate_traces::record::LOG_EXTENSION;
 use rustix::process::Signal;

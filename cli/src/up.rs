@@ -1,4 +1,4 @@
-//! `quorate up`: runs a whole cluster on this machine as real processes. [`quorate_local`] supervises them.
+//! `quorate up`: runs a whole cluster on this machine as real processes. [`quorate_local_cluster`] supervises them.
 
 mod shards;
 
@@ -14,21 +14,21 @@ use crate::args::{Control, LocalCluster, Start, Up};
 use crate::daemon;
 use crate::shell;
 use crate::shell::session::ShellSession;
-use quorate_cli_common::address::{ETCD_PORT, MQTT_PORT};
-use quorate_cli_common::args::{Launch, Tracing};
-use quorate_cli_common::connect::{ClusterTarget, data_dir};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::runtime::{Lock, ObserverEntry, RuntimeFile};
-use quorate_cli_common::local::{
+use quorate_cli_io::address::{ETCD_PORT, MQTT_PORT};
+use quorate_cli_io::args::{Launch, Tracing};
+use quorate_cli_io::connect::{ClusterTarget, data_dir};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::runtime::{Lock, ObserverEntry, RuntimeFile};
+use quorate_cli_io::local::{
     check_no_ledger, data_flag, existing_nodes, existing_observers, further_shards, shard_dir,
 };
-use quorate_cli_common::logging;
-use quorate_cli_common::output::{ask, print_message};
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::{self, Signals};
-use quorate_local::cluster::{self, Cluster};
-use quorate_local::control::{self, kill, restart};
-use quorate_local::ports;
+use quorate_cli_io::logging;
+use quorate_cli_io::output::{ask, print_message};
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::signals::{self, Signals};
+use quorate_local_cluster::cluster::{self, Cluster};
+use quorate_local_cluster::control::{self, kill, restart};
+use quorate_local_cluster::ports;
 use shards::Shards;
 
 const NODES_DEFAULT: u32 = 3;

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use quorate_admin::health::{Health, ShardHealth, ShardsHealth};
 use quorate_admin::{ClusterStatus, NoServer, NodeReport, Usage};
-use quorate_cli_common::exit::Code;
+use quorate_cli_io::exit::Code;
 use quorate_client::{ConnectError, Error};
 use quorate_gateway::health::{fails_readiness, verdict};
 use quorate_protocol::access::Serial;

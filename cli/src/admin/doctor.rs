@@ -10,11 +10,11 @@ use quorate_protocol::finding::{Finding, Severity, kinds};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::units::counted;
 
-use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::{ClusterTarget, data_dir};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::output::{print_data, print_message};
+use quorate_cli_io::args::OperatorArgs;
+use quorate_cli_io::connect::{ClusterTarget, data_dir};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::output::{print_data, print_message};
 
 pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
     let (code, summary) = examine(&ClusterTarget::with_login(&args.connect)?, args.timeout).await?;

@@ -1,11 +1,11 @@
 //! `quorate machine`: adds, removes, replaces and drains machines.
 
 use quorate_admin::membership::Registry;
-use quorate_cli_common::address::server_address;
-use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, print_message};
+use quorate_cli_io::address::server_address;
+use quorate_cli_io::args::OperatorArgs;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, print_message};
 
 use crate::args::MachineCommand;
 

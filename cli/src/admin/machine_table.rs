@@ -9,7 +9,7 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::RegistryMemberStatus;
 
-use quorate_cli_common::output::table;
+use quorate_cli_io::output::table;
 
 /// The state shown for a machine that does not respond. It is not used if this client's network may be at fault.
 const DOWN: &str = "down";

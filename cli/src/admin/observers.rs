@@ -3,8 +3,8 @@
 use quorate_admin::health::Health;
 use quorate_protocol::view::View;
 
-use quorate_cli_common::data::time::span;
-use quorate_cli_common::output::table;
+use quorate_cli_io::data::time::span;
+use quorate_cli_io::output::table;
 
 /// Formats one line for each observer, preceded by an empty line. Returns an empty string if there are no observers.
 pub(super) fn text(health: &Health) -> String {

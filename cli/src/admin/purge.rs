@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use quorate_admin::Operator;
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{confirm, print_message, progress};
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{confirm, print_message, progress};
 use quorate_client::router::command::{Answer, Command, CommandError, CursorError, Purge};
 use quorate_client::router::{ChangeOptions, Router};
 use quorate_client::{Error, Revision};

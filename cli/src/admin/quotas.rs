@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 
 use quorate_admin::Usage;
 use quorate_admin::quotas::{self, Quota};
-use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, escaped, print_data, print_message, size, table};
+use quorate_cli_io::args::{Format, OperatorArgs};
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, escaped, print_data, print_message, size, table};
 
 use crate::args::QuotaCommand;
 

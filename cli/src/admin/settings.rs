@@ -8,10 +8,10 @@ use quorate_client::router::{ReadOptions, Router, ShardId};
 use quorate_mqtt::devices::fixed_prefix;
 
 use crate::args::{self, SettingsCommand};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, print_data, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, print_data, table};
 
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     let args::Settings { command, timeout, output, connect } = args;

@@ -2,7 +2,7 @@
 
 use quorate_admin::health::{ShardHealth, ShardsHealth};
 
-use quorate_cli_common::output::table;
+use quorate_cli_io::output::table;
 
 /// Returns the summary line about shards. It points out that the table of machines describes only one shard.
 pub(super) fn summary(shards: &ShardsHealth) -> String {

@@ -20,11 +20,11 @@ use serde_json::Value as Json;
 use super::machine_table::{self, Row};
 use super::{observers, shard_table};
 use crate::args::Status;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message, size, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{print_data, print_message, size, table};
 
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

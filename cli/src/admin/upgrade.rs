@@ -5,10 +5,10 @@ use quorate_admin::health::Health;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::Command;
 
-use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::args::OperatorArgs;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::print_message;
 
 pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
     let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;

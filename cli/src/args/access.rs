@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, value_parser};
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
-use quorate_cli_common::args::{OperatorArgs, OutputArgs};
+use quorate_cli_io::args::{OperatorArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::civil::{DateTime, Time};
 use jiff::{SignedDuration, Timestamp, Zoned};
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 use quorate_protocol::time;
 use quorate_protocol::units::{self, TIMES};
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
 use quorate_archive::layer::KeyArgs;
-use quorate_cli_common::args::{Consistency, parse_number};
+use quorate_cli_io::args::{Consistency, parse_number};
 use quorate_client::router::ShardId;
 use quorate_shards::commands::parse_id;
 

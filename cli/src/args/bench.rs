@@ -6,7 +6,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum, value_parser};
 use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
 
-use quorate_cli_common::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
+use quorate_cli_io::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
 
 /// The largest value that a benchmark can write. The setting `value_bytes_max` has the same upper limit.
 const VALUE_BYTES_MAX: i64 = 15 << 20;

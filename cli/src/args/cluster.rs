@@ -13,7 +13,7 @@ use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use quorate_archive::layer::{ArchiveArgs, KeyArgs};
-use quorate_cli_common::args::{
+use quorate_cli_io::args::{
     ClusterArgs, OperatorArgs, OutputArgs, ProcessArgs, TlsArgs, parse_duration, parse_node,
 };
 

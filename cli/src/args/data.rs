@@ -13,7 +13,7 @@ use quorate_client::router::command::CursorName;
 use super::at::At;
 use super::backup::{Backup, Export, Import};
 use super::shared::{Common, Holding, Via};
-use quorate_cli_common::args::{
+use quorate_cli_io::args::{
     Consistency, parse_delete_prefix, parse_duration, parse_number, parse_revision, parse_wait,
 };
 

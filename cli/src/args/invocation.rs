@@ -7,8 +7,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use super::tips::with_tip;
 use super::{Cli, Command, help};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::invocation::{format_of, options_after_command};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::invocation::{format_of, options_after_command};
 
 /// Parses all words, including the name of the program. Also returns the format for errors.
 pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error> {

@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Parser, Subcommand, value_parser};
-use quorate_cli_common::args::{
+use quorate_cli_io::args::{
     ConnectArgs, Consistency, Launch, NODES_MAX, OperatorArgs, OutputArgs, RequestArgs, Victim,
     parse_node, parse_sleep, parse_timeout,
 };
-use quorate_cli_common::context::ContextCommand;
+use quorate_cli_io::context::ContextCommand;
 use quorate_mqtt::DeviceCommand;
 use quorate_protocol::ids::NodeId;
 use quorate_shards::commands::{self as shard, ShardCommand};

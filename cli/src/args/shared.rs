@@ -1,7 +1,7 @@
 //! Groups of options that several commands on keys share.
 
 use clap::Args;
-use quorate_cli_common::args::{ConnectArgs, RequestArgs};
+use quorate_cli_io::args::{ConnectArgs, RequestArgs};
 use quorate_client::parse_address;
 
 /// Arguments of every command on keys.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::builder::FalseyValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 
-use quorate_cli_common::args::{OperatorArgs, parse_duration, parse_number};
+use quorate_cli_io::args::{OperatorArgs, parse_duration, parse_number};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TraceCommand {

@@ -27,12 +27,12 @@ use tokio::time::timeout;
 
 use crate::args::{Bench, Workload};
 use load::{Load, LoadRun};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message, progress};
-use quorate_cli_common::process::raise_open_files;
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{print_data, print_message, progress};
+use quorate_cli_io::process::raise_open_files;
+use quorate_cli_io::signals::Signals;
 use quorate_protocol::units::counted;
 use report::Report;
 

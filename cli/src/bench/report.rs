@@ -11,8 +11,8 @@ use serde_json::Value as Json;
 
 use super::PREFIX;
 use crate::args::{Bench, Workload};
-use quorate_cli_common::exit::Code;
-use quorate_cli_common::output::table;
+use quorate_cli_io::exit::Code;
+use quorate_cli_io::output::table;
 use quorate_protocol::units::counted;
 
 const QUANTILES: [(&str, f64); 5] =

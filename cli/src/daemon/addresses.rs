@@ -1,8 +1,8 @@
 //! Works out the addresses of a cluster, and of a server, from the arguments.
 
-use quorate_cli_common::address::server_address;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::address::server_address;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::units::counted;
 

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_archive::layer::Archiver;
-use quorate_cli_common::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
-use quorate_cli_common::args::{ProcessArgs, TlsArgs};
-use quorate_cli_common::connect::{ClusterTarget, nearest_dir};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::logging;
-use quorate_cli_common::output::{print_data, print_message};
+use quorate_cli_io::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
+use quorate_cli_io::args::{ProcessArgs, TlsArgs};
+use quorate_cli_io::connect::{ClusterTarget, nearest_dir};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::logging;
+use quorate_cli_io::output::{print_data, print_message};
 use quorate_client::DEFAULT_PORT;
 use quorate_machine::{
     CertificateFiles, EtcdOptions, Layer, Machine, Node, NodeOptions, Observer, Options,

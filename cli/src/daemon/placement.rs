@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
-use quorate_cli_common::address::{server_address, with_port};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::address::{server_address, with_port};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::signals::Signals;
 use quorate_client::DEFAULT_PORT;
 use quorate_process::port::is_loopback;
 use quorate_protocol::rpc::registry::SERVERS_MAX;

@@ -1,8 +1,8 @@
 //! Resolves `--at` to a revision.
 
-use quorate_cli_common::data::time::local;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::data::time::local;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_client::router::command::{CommandError, Get, Range};
 use quorate_client::router::{Cut, ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;

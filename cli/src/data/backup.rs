@@ -8,10 +8,10 @@ use quorate_admin::backup::{AsOf, Backup, BackupReader, Provenance, list_missing
 use quorate_admin::import::{Existing, Import, ImportSource, ImportedShard};
 use quorate_admin::json::{BytesField, RangeFields};
 use quorate_admin::shards;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::backup_file::{BackupFile, open};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, json_line, print_data, print_message, progress};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::backup_file::{BackupFile, open};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, progress};
 use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
 use quorate_client::{Error, Key};

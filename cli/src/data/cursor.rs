@@ -16,13 +16,11 @@ use serde::Serialize;
 use super::running::{RunningCommand, STOP_TIMEOUT};
 use super::watch::{ExecRun, print, watched_range};
 use crate::args::{self, CursorCommand};
-use quorate_cli_common::args::{Format, RequestArgs};
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{
-    CommandOutput, escaped, json_line, print_data, print_message, table,
-};
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::args::{Format, RequestArgs};
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, escaped, json_line, print_data, print_message, table};
+use quorate_cli_io::signals::Signals;
 
 /// The pause before a command that failed runs again. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(250);

@@ -1,9 +1,9 @@
 //! `delete`: one key, or all keys with a prefix.
 
-use quorate_cli_common::args::RequestArgs;
-use quorate_cli_common::data::lines::item_lines;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{
+use quorate_cli_io::args::RequestArgs;
+use quorate_cli_io::data::lines::item_lines;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{
     CommandOutput, confirm_at_terminal, escaped, print_data, print_message, progress,
 };
 use quorate_client::router::command::{

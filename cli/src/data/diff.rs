@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use quorate_admin::json::BytesField;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{confirm_at_terminal, escaped, json_line, print_data};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{confirm_at_terminal, escaped, json_line, print_data};
 use quorate_client::Key;
 use quorate_client::router::command::{
     COMMAND_BYTES_MAX, Delete, Item, OPERATIONS_MAX, Operation, Put, Range, Txn,

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate_admin::backup::left_out;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_client::router::command::{COMMAND_BYTES_MAX, Get, Item};
 use quorate_client::router::{Listing, Router};
 use quorate_client::{Key, LeaseId, Value};

@@ -1,10 +1,10 @@
 //! `quorate import --from-etcd` and `quorate export --to-etcd`.
 
 use quorate_admin::Access;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, json_line, print_data, print_message, progress};
-use quorate_cli_common::password::ask_password;
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, progress};
+use quorate_cli_io::password::ask_password;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_etcd::transfer::{Certificates, Endpoint, Etcd, Report, Side, Transfer};
 use quorate_protocol::jump::REVISION_GAP;

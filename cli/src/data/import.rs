@@ -6,9 +6,9 @@ use std::path::Path;
 use quorate_admin::import::{
     BATCH_BYTES, BATCH_KEYS, ImportSource, check_accepted, known_patterns,
 };
-use quorate_cli_common::data::backup_file::open;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, escaped, print_message, progress, progress_bar};
+use quorate_cli_io::data::backup_file::open;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, escaped, print_message, progress, progress_bar};
 use quorate_client::router::command::{Compare, Get, Item, Put, Range, Target, Txn};
 use quorate_client::router::{Listing, ReadOptions, Router};
 use quorate_client::{Key, LeaseId, Value};

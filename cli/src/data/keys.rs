@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_admin::json::{BytesField, item_json};
-use quorate_cli_common::data::lines::item_lines;
+use quorate_cli_io::data::lines::item_lines;
 use quorate_client::router::command::{
     Compare, Get, Lifetime, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
@@ -20,10 +20,10 @@ use super::origin::origin;
 use super::{at, shards};
 use crate::args::{self, Holding};
 use crate::wildcard::print_wildcard;
-use quorate_cli_common::args::{Consistency, RequestArgs};
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, print_data, print_message};
+use quorate_cli_io::args::{Consistency, RequestArgs};
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, print_data, print_message};
 
 pub(super) const PARTIAL: &str =
     "this list is partial: it shows only the keys that you may read; see `quorate whoami`";

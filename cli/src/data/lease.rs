@@ -1,9 +1,9 @@
 //! `lease list` and `lease revoke`.
 
-use quorate_cli_common::args::{Format, RequestArgs};
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
+use quorate_cli_io::args::{Format, RequestArgs};
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use quorate_client::LeaseId;
 use quorate_client::router::{ChangeOptions, Leases, Router};
 use quorate_protocol::rpc::kv::{LEASES_MAX, LeaseInfo};

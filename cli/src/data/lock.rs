@@ -16,10 +16,10 @@ use serde::Serialize;
 use super::keys::{PARTIAL, prefix_range};
 use super::running::{RunningCommand, STOP_TIMEOUT};
 use crate::args::{self, LeaseTime};
-use quorate_cli_common::args::{Format, RequestArgs};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::args::{Format, RequestArgs};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, escaped, json_line, print_data, print_message};
+use quorate_cli_io::signals::Signals;
 
 /// The time after which `lock` and `elect` print that they are waiting.
 const SILENT_WAIT: Duration = Duration::from_millis(500);

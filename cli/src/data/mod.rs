@@ -38,21 +38,21 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_admin::Operator;
-use quorate_cli_common::data::statements::Statements;
+use quorate_cli_io::data::statements::Statements;
 use quorate_client::router::Router;
 
 use self::hints::DirectoryHint;
 use crate::args::Data;
-use quorate_cli_common::args::ConnectArgs;
-use quorate_cli_common::connect::{ClusterTarget, data_dir};
-use quorate_cli_common::data::value::take_value;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::output::{
+use quorate_cli_io::args::ConnectArgs;
+use quorate_cli_io::connect::{ClusterTarget, data_dir};
+use quorate_cli_io::data::value::take_value;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::output::{
     CommandOutput, is_at_terminal, print_data, print_error, print_message,
 };
 
-use quorate_cli_common::connect::STATUS_TIMEOUT;
+use quorate_cli_io::connect::STATUS_TIMEOUT;
 
 /// The input that a command reads from files and standard input before it connects.
 #[derive(Default)]

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use quorate_admin::backup::{AsOf, BackupWriter, Provenance, system_range};
 use quorate_archive::layer::{Address, KeyArgs};
-use quorate_cli_common::args::{ConnectArgs, Format};
-use quorate_cli_common::data::backup_file::BackupFile;
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{json_line, print_data, print_message};
+use quorate_cli_io::args::{ConnectArgs, Format};
+use quorate_cli_io::data::backup_file::BackupFile;
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{json_line, print_data, print_message};
 use quorate_client::router::command::Range;
 use quorate_client::shards::core::common_keys;
 use quorate_node::shell::offline::SavedState;

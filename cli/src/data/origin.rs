@@ -4,7 +4,7 @@ use quorate_client::router::{AGE_UNKNOWN, QueryResult};
 use quorate_protocol::rpc::kv::Agreement;
 use quorate_protocol::view::Members;
 
-use quorate_cli_common::data::time;
+use quorate_cli_io::data::time;
 
 /// One line for the answer, and one for its confirmation.
 pub(super) fn origin(found: &QueryResult, what: &str) -> String {

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::print_message;
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::print_message;
+use quorate_cli_io::signals::Signals;
 use quorate_client::router::command::{Item, Operation, Put, Txn};
 use quorate_client::router::{Leases, ReadOptions, Refused, Router, wait_for_key};
 use quorate_client::{Client, Error, Key, Lease, LeaseId, Value};

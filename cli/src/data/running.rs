@@ -14,8 +14,8 @@ use rustix::process::{
     Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process_group, waitpgid,
 };
 
-use quorate_cli_common::connect::variable_for_child;
-use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_io::connect::variable_for_child;
+use quorate_cli_io::exit::{Code, Failure};
 
 /// The maximum interval between checks of whether the command has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

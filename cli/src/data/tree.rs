@@ -10,9 +10,9 @@ use super::at;
 use super::keys::{PARTIAL, read_options};
 use crate::args::{self};
 use crate::wildcard::print_wildcard;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{CommandOutput, escaped, json_line, print_data, print_message};
 
 /// The maximum number of keys per request. If a page ends inside a directory, the next request skips the rest of that
 /// directory.

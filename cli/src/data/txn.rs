@@ -1,11 +1,11 @@
 //! Runs `txn` and `add` against a cluster, handling locks and shards. [`Statements`] parses the input.
 
-use quorate_cli_common::args::RequestArgs;
-use quorate_cli_common::data::statements::{
+use quorate_cli_io::args::RequestArgs;
+use quorate_cli_io::data::statements::{
     Statements, add_output, not_added_output, not_applied_output, txn_output,
 };
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::CommandOutput;
 use quorate_client::router::{Committed, Router};
 
 use super::keys::{LOCK_LOST, fenced, unfenced};

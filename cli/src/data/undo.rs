@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, escaped, print_message};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, escaped, print_message};
 use quorate_client::router::command::{
     CommandError, Compare, Item, KeyChange, Lifetime, Put, Range, Txn,
 };

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use futures::FutureExt;
-use quorate_cli_common::data::lines::{change_kind, change_lines, last_write};
+use quorate_cli_io::data::lines::{change_kind, change_lines, last_write};
 use quorate_client::router::command::{Get, Item, KeyChange, Range, Txn};
 use quorate_client::router::{Changes, Listing, Router, ShardListing, command};
 use quorate_client::shards::core::one_revision;
@@ -14,10 +14,10 @@ use tempfile::NamedTempFile;
 
 use super::keys::{prefix_range, read_options};
 use crate::args::{self};
-use quorate_cli_common::args::RequestArgs;
-use quorate_cli_common::connect::variable_for_child;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{escaped, print_data, print_message};
+use quorate_cli_io::args::RequestArgs;
+use quorate_cli_io::connect::variable_for_child;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, consistency, common: args::Common { request, .. }, .. } = args;

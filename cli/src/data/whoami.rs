@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use quorate_admin::whoami::json;
-use quorate_cli_common::args::RequestArgs;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_io::args::RequestArgs;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::CommandOutput;
 use quorate_client::router::command::Range;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{Name, Permissions};

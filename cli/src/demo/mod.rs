@@ -28,15 +28,15 @@ use quorate_trace_viewer::{Trace, print, view};
 use rustix::process::Signal;
 
 use self::narrator::{Narrator, POLL_INTERVAL, load, say};
-use quorate_cli_common::args::Tracing;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::process::wait_gone;
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::logging;
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::{self, Signals};
-use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
-use quorate_local::{control, ports};
+use quorate_cli_io::args::Tracing;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::process::wait_gone;
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::logging;
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::signals::{self, Signals};
+use quorate_local_cluster::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local_cluster::{control, ports};
 
 const NODES: u32 = 4;
 

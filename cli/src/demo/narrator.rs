@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_data;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_data;
 use quorate_trace_viewer::read::Chapter;
 use quorate_trace_viewer::{Limits, Trace};
 

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::grammar::Grammar;
 use crate::data::tree::Children;
-use quorate_cli_common::data::words::{last_word, quote, split_words};
+use quorate_cli_io::data::words::{last_word, quote, split_words};
 
 /// The timeout for looking up keys, during which the prompt is frozen. On timeout, no completions are offered.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,8 +7,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_protocol::ids::NodeId;
 
 use crate::args::{Cli, Data, SettingsCommand, with_shared_heading, with_tip};
-use quorate_cli_common::args::{Consistency, RequestArgs, Victim, parse_node, parse_sleep};
-use quorate_cli_common::data::words::split_words;
+use quorate_cli_io::args::{Consistency, RequestArgs, Victim, parse_node, parse_sleep};
+use quorate_cli_io::data::words::split_words;
 
 #[derive(Debug, Parser)]
 #[command(multicall = true, about = None, help_template = "{subcommands}")]
@@ -214,7 +214,7 @@ mod tests {
     use quorate_client::router::Level;
 
     use super::*;
-    use quorate_cli_common::args::Format;
+    use quorate_cli_io::args::Format;
 
     fn grammar() -> Grammar {
         let timeout = Duration::from_secs(7);

@@ -20,12 +20,12 @@ use self::grammar::{Grammar, ParseError, ShellStep, is_short_step};
 use self::session::{InputSource, ShellSession};
 use self::terminal::{LineReader, TerminalGuard};
 use crate::args::{self, Data, Run, Shell};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::value::read_file;
-use quorate_cli_common::data::words::split_words;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_error, print_message, print_named_error};
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::value::read_file;
+use quorate_cli_io::data::words::split_words;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{print_error, print_message, print_named_error};
+use quorate_cli_io::signals::Signals;
 
 pub(crate) async fn shell(args: Shell) -> Result<Code, Failure> {
     let session = ShellSession::open(&args.connect, args.request, args.consistency).await?;

@@ -12,11 +12,11 @@ use super::grammar::{Grammar, ShellStep};
 use crate::admin::{doctor, settings, status};
 use crate::data::hints::DirectoryHint;
 use crate::data::{Input, answer};
-use quorate_cli_common::args::{ConnectArgs, Consistency, Format, RequestArgs};
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{is_at_terminal, print_data, print_message};
-use quorate_local::control;
+use quorate_cli_io::args::{ConnectArgs, Consistency, Format, RequestArgs};
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{is_at_terminal, print_data, print_message};
+use quorate_local_cluster::control;
 
 /// The origin of a step. Steps from a script never prompt the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

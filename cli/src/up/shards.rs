@@ -10,14 +10,14 @@ use quorate_client::router::{Router, ShardId};
 use quorate_protocol::shard::ShardMap;
 
 use crate::args::Start;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::local::process::Process;
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::local::{existing_nodes, further_shards, shard_dir};
-use quorate_cli_common::output::print_message;
-use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
-use quorate_local::{control, ports};
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::local::process::Process;
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::local::{existing_nodes, further_shards, shard_dir};
+use quorate_cli_io::output::print_message;
+use quorate_local_cluster::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local_cluster::{control, ports};
 use quorate_shards::commands as shard;
 
 /// The maximum time for a shard to join.

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_message, progress};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{print_message, progress};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{CHUNK_BYTES, Disk, Founding, MachineSurvey};

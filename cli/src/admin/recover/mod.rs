@@ -16,12 +16,12 @@ mod plan;
 use std::time::{Duration, Instant};
 
 use quorate_admin::import::wrong_clock;
-use quorate_cli_common::address::server_address;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{confirm, json_line, print_data, print_message};
+use quorate_cli_io::address::server_address;
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{confirm, json_line, print_data, print_message};
 use quorate_client::ErrorKind;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{Founding, StateSummary};

@@ -1,8 +1,8 @@
 //! Describes a recovery to the operator.
 
-use quorate_cli_common::data::time;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::table;
+use quorate_cli_io::data::time;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::table;
 use quorate_mqtt::core::records;
 use quorate_mqtt::devices::shared_subscriptions_warning;
 use quorate_protocol::rpc::recovery::Founding;

@@ -1,7 +1,7 @@
 //! Refuses the state of a shard that does not belong on the named machines.
 
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::Failure;
 use quorate_client::ErrorKind;
 use quorate_store::Store;
 use quorate_transport::dial::keeper::identify_all;

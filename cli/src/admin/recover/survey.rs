@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_archive::core::{Folder, Until};
 use quorate_archive::layer::{Address, KeyArgs};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_node::shell::offline::SavedState;
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::recovery::StateSummary;

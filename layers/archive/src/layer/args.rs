@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_cli_common::args::parse_duration;
+use quorate_cli_io::args::parse_duration;
 
 use crate::core::{ArchiveKey, Error};
 

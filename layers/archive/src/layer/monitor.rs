@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use quorate_cli_common::data::time;
+use quorate_cli_io::data::time;
 use quorate_protocol::finding::Finding;
 use quorate_protocol::rpc::kv::{ArchiveStatus, NodeStatus};
 use quorate_protocol::time::{Millis, Moment};

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_cli_common::connect::data_dir;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::local::{LEDGER_FILE, data_flag};
+use quorate_cli_io::connect::data_dir;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::local::{LEDGER_FILE, data_flag};
 use quorate_ledger::{CallError, Error, Ledger, LedgerFile, SecretKey};
 
 use crate::args::LedgerArgs;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use quorate_ledger::{LedgerFile, SecretKey};
 use tempfile::NamedTempFile;
 
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 use quorate_ledger::format::SignedMotion;
 
 /// The key files that commands use to sign requests to a local ledger. They are in the data directory of `quorate ledger

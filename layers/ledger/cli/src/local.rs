@@ -10,17 +10,17 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_cli_common::connect::data_dir;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::LEDGER_FILE;
-use quorate_cli_common::local::process::Process;
-use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::connect::data_dir;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::LEDGER_FILE;
+use quorate_cli_io::local::process::Process;
+use quorate_cli_io::local::runtime::RuntimeFile;
+use quorate_cli_io::output::print_message;
 use quorate_ledger::format::{Administrators, Member, Seat, Setup};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{LedgerFile, SecretKey};
-use quorate_local::cluster::Cluster;
-use quorate_local::{control, ports};
+use quorate_local_cluster::cluster::Cluster;
+use quorate_local_cluster::{control, ports};
 use quorate_protocol::ids::NodeId;
 
 use crate::args::{LEDGER_PORT, LocalDir};

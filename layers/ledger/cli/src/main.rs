@@ -28,10 +28,10 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::invocation::{self, Parsed, format_of, options_after_command};
-use quorate_cli_common::process::block_on;
-use quorate_local::control;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::invocation::{self, Parsed, format_of, options_after_command};
+use quorate_cli_io::process::block_on;
+use quorate_local_cluster::control;
 
 use args::{Cli, Command};
 

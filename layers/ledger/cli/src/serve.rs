@@ -2,10 +2,10 @@
 
 use std::net::ToSocketAddrs;
 
-use quorate_cli_common::address::with_port;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::logging;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::address::with_port;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::logging;
+use quorate_cli_io::output::print_message;
 use quorate_http::{Gauges, serve_gauges};
 use quorate_ledger::format::Member;
 use quorate_ledger::shell::{Report, Server};

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::process::POLL_INTERVAL;
-use quorate_cli_common::local::runtime::{Lock, RuntimeFile};
-use quorate_cli_common::local::{LEDGER_FILE, data_flag, existing_nodes};
-use quorate_cli_common::logging;
-use quorate_cli_common::output::print_message;
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::{self, Signals};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::process::POLL_INTERVAL;
+use quorate_cli_io::local::runtime::{Lock, RuntimeFile};
+use quorate_cli_io::local::{LEDGER_FILE, data_flag, existing_nodes};
+use quorate_cli_io::logging;
+use quorate_cli_io::output::print_message;
+use quorate_cli_io::process::block_on;
+use quorate_cli_io::signals::{self, Signals};
 use quorate_ledger::format::{AdminAction, Motion, SignedMotion, Status, WriterPermissions};
 use quorate_ledger::survey::SurveyedMachine;
 use quorate_ledger::{Error, Ledger, LedgerFile, Options, PublicKey, SecretKey};
-use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
-use quorate_local::{control, ports};
+use quorate_local_cluster::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local_cluster::{control, ports};
 use quorate_protocol::units::counted;
 use rustix::process::Signal;
 use tokio::time::Instant;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use quorate_admin::ClusterStatus;
-use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_io::exit::{Code, Failure};
 use quorate_client::router::command::Range;
 use quorate_gateway::user_name::derived;
 use quorate_protocol::access::{

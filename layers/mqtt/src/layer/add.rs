@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_admin::{Access, ClusterStatus, Operator};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::STATUS_TIMEOUT;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{escaped, json_line, print_data, print_message, size, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::STATUS_TIMEOUT;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{escaped, json_line, print_data, print_message, size, table};
 use quorate_client::router::Listing;
 use quorate_client::router::command::{Get, Range};
 use quorate_protocol::access::{AccessChange, Grant, Password, SystemKey, USER_PLACEHOLDER};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_admin::users::change_access;
 use quorate_admin::{Access, Operator};
-use quorate_cli_common::data::time::span;
+use quorate_cli_io::data::time::span;
 use quorate_client::Revision;
 use quorate_client::router::command::{Answer, Command, Delete, Get, Operation, Range, Txn};
 use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Router};
@@ -20,10 +20,10 @@ use crate::attributes::{self, LoginRecord};
 use crate::core::records::{self, SessionId, SessionPart};
 use crate::devices::{Device, Devices};
 use crate::login_name::candidates;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::STATUS_TIMEOUT;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, json_line, print_data, print_message, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::STATUS_TIMEOUT;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, table};
 
 /// An administrator's connection to the cluster, for one command.
 pub(super) struct Admin {

@@ -2,9 +2,9 @@
 
 use std::pin::Pin;
 
-use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_io::args::{Format, OperatorArgs};
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
 
 use super::args::DeviceCommand;
 use super::command::Admin;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_admin::{Access, ClusterStatus, Operator};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::STATUS_TIMEOUT;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{json_line, print_data, print_message, size, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::connect::STATUS_TIMEOUT;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{json_line, print_data, print_message, size, table};
 use quorate_client::router::Listing;
 use quorate_client::router::command::Get;
 use quorate_protocol::access::{AccessChange, Name, SystemKey, User};

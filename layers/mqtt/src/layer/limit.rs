@@ -2,9 +2,9 @@
 
 use quorate_admin::Access;
 use quorate_admin::quotas::{self, Quota};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{json_line, print_data, print_message, size, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{json_line, print_data, print_message, size, table};
 use quorate_protocol::access::{AccessChange, User};
 use serde::Serialize;
 use serde_json::Value as Json;

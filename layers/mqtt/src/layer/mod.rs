@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use quorate_cli_common::address::MQTT_PORT;
+use quorate_cli_io::address::MQTT_PORT;
 use quorate_client::router::Router;
 use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{escaped, print_message};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{escaped, print_message};
 use quorate_client::router::Listing;
 use quorate_client::router::command::{Get, Range};
 use quorate_protocol::access::{AccessChange, Name, Role, SystemKey, USER_PLACEHOLDER, User};

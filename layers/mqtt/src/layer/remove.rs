@@ -5,9 +5,9 @@
 //! store.
 
 use quorate_admin::Access;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{json_line, print_data, print_message, size};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{json_line, print_data, print_message, size};
 use quorate_client::router::Listing;
 use quorate_client::router::command::{
     Answer, Command, Delete, Get, Operation, OperationResult, Range, Txn,

@@ -19,10 +19,10 @@ use quorate_transport::boxed;
 use serde::Serialize;
 
 use super::shards::{POLL_INTERVAL, Report, Shard, Shards};
-use quorate_cli_common::address::server_address;
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, confirm, print_message};
+use quorate_cli_io::address::server_address;
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, confirm, print_message};
 
 const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own --cluster list. \
     If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \

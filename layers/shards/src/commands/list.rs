@@ -13,8 +13,8 @@ use serde_json::Value as Json;
 use super::measure::{self, Load};
 use super::ranges;
 use super::shards::{Report, Shard, ShardReports, Shards};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, size, table};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{CommandOutput, size, table};
 
 /// The duration of the load measurement.
 const LOAD_WINDOW: Duration = Duration::from_millis(200);

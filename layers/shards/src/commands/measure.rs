@@ -9,8 +9,8 @@ use quorate_client::router::{Level, ReadOptions, Router};
 use quorate_protocol::metrics::Histogram;
 
 use super::shards::Shard;
-use quorate_cli_common::connect::STATUS_TIMEOUT;
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::connect::STATUS_TIMEOUT;
+use quorate_cli_io::exit::Failure;
 
 const PAGE_BYTES: u32 = 1 << 20;
 

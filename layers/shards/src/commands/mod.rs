@@ -25,10 +25,10 @@ mod ranges;
 
 use quorate_transport::boxed;
 
-use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, print_data, print_message};
+use quorate_cli_io::args::{Format, OperatorArgs};
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, print_data, print_message};
 use resume::Resume;
 use shards::Shards;
 

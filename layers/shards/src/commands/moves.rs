@@ -13,9 +13,9 @@ use serde_json::Value as Json;
 use super::add::wait_for_all_nodes;
 use super::shards::{POLL_INTERVAL, Report, Shard, ShardReports, Shards};
 use super::{measure, ranges};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, print_message, progress, progress_bar, size};
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, print_message, progress, progress_bar, size};
+use quorate_cli_io::signals::Signals;
 
 /// A move that has passed the checks.
 struct Move<'a> {

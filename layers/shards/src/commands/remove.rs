@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::moves;
 use super::shards::{POLL_INTERVAL, Shard, ShardReports, Shards};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, print_message};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, print_message};
 
 #[derive(Serialize)]
 struct RemovedJson {

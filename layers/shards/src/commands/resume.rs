@@ -15,9 +15,9 @@ use super::shards::{POLL_INTERVAL, Shards};
 use super::succeed::admit_successors;
 use super::{ranges, remove, save};
 use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, Terminal, confirm, print_message};
 
 /// The minimum time to wait for the shards to exchange the map and the users, which they do every few seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(10);

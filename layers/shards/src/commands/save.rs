@@ -15,9 +15,9 @@ use quorate_transport::dial::stub::within;
 
 use super::ranges;
 use super::shards::Shard;
-use quorate_cli_common::data::backup_file::BackupFile;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::data::backup_file::BackupFile;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 
 /// A file that is created only when its first key arrives.
 struct KeyFile<'a> {

@@ -16,8 +16,8 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::{Code, Failure};
 
 /// The pause between two polls of a shard.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

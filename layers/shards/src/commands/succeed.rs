@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_admin::shards::{current_status, site_of};
-use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_client::router::{ChangeOptions, Router, ShardId};
 use quorate_protocol::lineage::Lineage;
 use quorate_protocol::shard::Site;

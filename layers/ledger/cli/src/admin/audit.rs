@@ -12,8 +12,8 @@ use super::audit_files::AuditFiles;
 use super::{log, verify};
 use crate::args::LedgerAudit;
 use crate::connect::{FoundLedger, failure};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, progress, progress_bar};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, progress, progress_bar};
 
 /// The number of blocks between two updates of the progress bar.
 const PROGRESS_BLOCKS: u64 = 256;

@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Take, Write as _};
 use std::path::{Path, PathBuf};
 
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 use quorate_ledger::LedgerFile;
 use quorate_ledger::audit::Audit;
 use quorate_ledger::format::{Hash, Height};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_cli_common::output::{escaped, size, table};
+use quorate_cli_io::output::{escaped, size, table};
 use quorate_client::Key;
 use quorate_ledger::LedgerFile;
 use quorate_ledger::format::{

@@ -3,10 +3,10 @@
 use std::io::BufRead as _;
 
 use quorate_admin::json::{BytesField, take_bytes};
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::lines::change_kind;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{escaped, json_line, print_data, print_message};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::lines::change_kind;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{escaped, json_line, print_data, print_message};
 use quorate_ledger::PublicKey;
 use quorate_ledger::audit::{LogEntry, LogEvent};
 use quorate_protocol::access::Name;

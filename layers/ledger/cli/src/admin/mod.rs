@@ -22,8 +22,8 @@ pub(crate) mod status;
 
 use std::time::Duration;
 
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, print_data, print_message};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{CommandOutput, print_data, print_message};
 use quorate_ledger::format::{AdminAction, Administrators};
 
 use crate::args::{AdminCommand, MotionCommand};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, confirm, print_message};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{CommandOutput, confirm, print_message};
 use quorate_ledger::format::{
     self, AdminAction, MOTION_MARK, Motion, Permissions, Seat, SignedMotion,
 };

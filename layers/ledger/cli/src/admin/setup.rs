@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::local::LEDGER_FILE;
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::local::LEDGER_FILE;
+use quorate_cli_io::output::CommandOutput;
 use quorate_ledger::format::{Administrators, MOTION_MARK, Setup};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{LedgerFile, PublicKey, SecretKey};

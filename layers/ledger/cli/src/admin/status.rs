@@ -8,9 +8,9 @@ use quorate_ledger::{Ledger, PublicKey};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{json_line, print_data, size, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::{json_line, print_data, size, table};
 
 use crate::args::LedgerStatus;
 use crate::connect::FoundLedger;

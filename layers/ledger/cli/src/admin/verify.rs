@@ -19,8 +19,8 @@ use super::expectation::unproven;
 use crate::args::LedgerOptions;
 use crate::connect::{FoundLedger, failure};
 use crate::files::NewFile;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::CommandOutput;
 
 /// The maximum length of a value shown as text. Longer values are shown in full only with `--json`.
 const SHOWN_BYTES_MAX: usize = 200;

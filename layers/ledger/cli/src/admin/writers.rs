@@ -1,7 +1,7 @@
 //! `ledger allow`, `revoke` and `writers`.
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, escaped, size, table};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{CommandOutput, escaped, size, table};
 use quorate_client::Key;
 use quorate_ledger::format::{
     self, AdminAction, PREFIX_BYTES_MAX, PREFIXES_MAX, PublicKey, Writer, WriterPermissions,

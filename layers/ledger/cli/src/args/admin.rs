@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_cli_common::args::OutputArgs;
+use quorate_cli_io::args::OutputArgs;
 use quorate_ledger::format::{Member, PublicKey, Seat};
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};

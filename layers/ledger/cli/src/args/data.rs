@@ -4,9 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use quorate_cli_common::args::{
-    Format, Tracing, parse_delete_prefix, parse_number, parse_revision,
-};
+use quorate_cli_io::args::{Format, Tracing, parse_delete_prefix, parse_number, parse_revision};
 use quorate_ledger::{Options, Strength};
 
 use super::LedgerOptions;

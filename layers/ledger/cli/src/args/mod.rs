@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Parser, Subcommand};
-use quorate_cli_common::args::{Child, DATA_DEFAULT, Format, OutputArgs, Tracing, parse_timeout};
+use quorate_cli_io::args::{Child, DATA_DEFAULT, Format, OutputArgs, Tracing, parse_timeout};
 use quorate_ledger::format::Seat;
 use quorate_ledger::lies::Lie;
 

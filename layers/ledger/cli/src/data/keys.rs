@@ -1,10 +1,10 @@
 //! The commands that finish with a single transaction, and can therefore produce a receipt.
 
 use quorate_admin::json::item_json;
-use quorate_cli_common::data::statements::{Statements, add_output, txn_output};
-use quorate_cli_common::data::value::take_value;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_io::data::statements::{Statements, add_output, txn_output};
+use quorate_cli_io::data::value::take_value;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::CommandOutput;
 use quorate_client::Revision;
 use quorate_client::router::command::{
     Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn, TxnResult,

@@ -8,10 +8,10 @@ mod session;
 mod keys;
 mod ranges;
 
-use quorate_cli_common::data::statements::Statements;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::logging;
-use quorate_cli_common::output::{CommandOutput, print_data, print_error, print_message};
+use quorate_cli_io::data::statements::Statements;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::logging;
+use quorate_cli_io::output::{CommandOutput, print_data, print_error, print_message};
 use quorate_ledger::format::RECEIPT_MARK;
 
 use crate::args::DataCommand;

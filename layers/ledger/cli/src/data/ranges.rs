@@ -4,11 +4,11 @@ use std::path::Path;
 
 use quorate_admin::backup::{AsOf, left_out};
 use quorate_admin::import::ImportSource;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::backup_file::{BackupFile, open};
-use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{Terminal, print_data, print_message, progress};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::backup_file::{BackupFile, open};
+use quorate_cli_io::data::lines::{change_lines, item_lines, last_write};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{Terminal, print_data, print_message, progress};
 use quorate_client::Revision;
 use quorate_client::router::command::{
     CommandError, Get, Lifetime, Operation, Range, Txn, TxnResult,

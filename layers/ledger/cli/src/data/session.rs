@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_cli_common::args::Format;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::args::Format;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 use quorate_client::router::command::{Txn, TxnResult};
 use quorate_ledger::{Committed, Error, Ledger, Options, Receipt, Strength};
 

@@ -6,7 +6,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use quorate_protocol::ids::ClusterId;
 
-use quorate_cli_common::args::{ConnectArgs, Format, parse_duration};
+use quorate_cli_io::args::{ConnectArgs, Format, parse_duration};
 
 const EXAMPLES: &str = "Examples:
   quorate sink postgres postgres://sink@localhost/history --prefix sensors/

@@ -2,10 +2,10 @@
 
 mod args;
 
-use quorate_cli_common::args::Child;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::logging;
+use quorate_cli_io::args::Child;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::logging;
 use quorate_http::{Gauges, serve_gauges};
 use quorate_process::Process;
 use quorate_process::port::{Port, with_port};

@@ -7,7 +7,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 use quorate_protocol::units::{self, SIZES};
 
-use quorate_cli_common::args::{ConnectArgs, OutputArgs, parse_duration, parse_timeout};
+use quorate_cli_io::args::{ConnectArgs, OutputArgs, parse_duration, parse_timeout};
 
 const EXAMPLES: &str = "Examples:
   read-sensor | quorate spool plant/boiler/temperature --dir /var/lib/boiler

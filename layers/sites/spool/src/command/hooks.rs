@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::output::print_message;
 
 /// The time for which a hook command can keep running after the other hook becomes due, or after the spool starts to
 /// exit.

@@ -19,9 +19,9 @@ use super::args::WhenFull;
 use super::shared::{Shared, disk_failure};
 use crate::files::PARTIAL;
 use crate::segment::LINE_BYTES_MAX;
-use quorate_cli_common::data::time::span;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::data::time::span;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 
 /// The maximum size of one read, which is the capacity of a pipe.
 const READ_BYTES_MAX: usize = 64 << 10;

@@ -34,10 +34,10 @@ use self::publisher::{PublishError, Publisher};
 use self::shared::{Shared, disk_failure};
 use crate::files::{self, OpenError};
 use crate::queue::Queue;
-use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::print_message;
-use quorate_cli_common::signals::Signals;
+use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::output::print_message;
+use quorate_cli_io::signals::Signals;
 
 /// The maximum pause after a failed step.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -21,9 +21,9 @@ use super::shared::Shared;
 use crate::files::{self, Identity, REFUSED};
 use crate::queue::{Line, Queue};
 use crate::segment::Mark;
-use quorate_cli_common::data::time::utc_micros;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::data::time::utc_micros;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::print_message;
 
 /// The reason why a step failed.
 #[derive(Debug)]

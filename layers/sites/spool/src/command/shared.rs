@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 
 use crate::queue::Queue;
 

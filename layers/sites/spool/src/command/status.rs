@@ -8,10 +8,10 @@ use serde::Serialize;
 use super::shared::disk_failure;
 use crate::files::{self, Identity, Segment};
 use crate::segment::Mark;
-use quorate_cli_common::args::Format;
-use quorate_cli_common::data::time::utc_micros;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{json_line, print_data, table};
+use quorate_cli_io::args::Format;
+use quorate_cli_io::data::time::utc_micros;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::output::{json_line, print_data, table};
 
 /// The maximum number of attempts to read the directory. An attempt fails if a running spool deletes a segment while
 /// the segment is being read.

@@ -1,4 +1,4 @@
-//! The code that all commands share, whether they are in `cli/` or in a layer.
+//! The input and output of all commands, whether they are in `cli/` or in a layer.
 //!
 //! * `args`: shared arguments.
 //! * `connect`: finds the cluster that the arguments specify.

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::TcpListener;
 
-use quorate_cli_common::local::process::lock_file;
+use quorate_cli_io::local::process::lock_file;
 use quorate_protocol::view::node_beside;
 
-use quorate_cli_common::address::OBSERVER_PORT;
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::address::OBSERVER_PORT;
+use quorate_cli_io::exit::Failure;
 
 /// The ports to try if the default ports are taken. They lie below the ephemeral range, which the system uses for
 /// outgoing connections.

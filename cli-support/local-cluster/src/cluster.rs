@@ -16,11 +16,11 @@ use quorate_transport::boxed;
 
 use super::child::{self, ChildProcess};
 use super::ports;
-use quorate_cli_common::address::{ETCD_PORT, MQTT_PORT};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
-use quorate_cli_common::local::runtime::{MachineEntry, RuntimeFile};
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::address::{ETCD_PORT, MQTT_PORT};
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::local::process::{POLL_INTERVAL, Process};
+use quorate_cli_io::local::runtime::{MachineEntry, RuntimeFile};
+use quorate_cli_io::output::print_message;
 
 /// The maximum time for a node to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     /// Starts a machine with a custom `command`, which must accept the flags of
-    /// [`Child`](quorate_cli_common::args::Child). The machine has a single address, and its id equals `slot`.
+    /// [`Child`](quorate_cli_io::args::Child). The machine has a single address, and its id equals `slot`.
     pub fn start_other_machine(&mut self, slot: u32, command: Command) -> Result<Process, Failure> {
         let log = self.files().join(format!("machine-{slot}.log"));
         let (started, address) = child::start("machine", slot, command, log, self.detached)?;

@@ -14,12 +14,12 @@ use rustix::process::Signal;
 
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
 use super::ports;
-use quorate_cli_common::args::{DATA_DEFAULT, NODES_MAX, Victim};
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::local::process::{Process, lock_file, processes_using, wait_gone};
-use quorate_cli_common::local::runtime::{ObserverEntry, RuntimeFile};
-use quorate_cli_common::local::{further_shards, shard_dir};
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::args::{DATA_DEFAULT, NODES_MAX, Victim};
+use quorate_cli_io::exit::{Code, Failure};
+use quorate_cli_io::local::process::{Process, lock_file, processes_using, wait_gone};
+use quorate_cli_io::local::runtime::{ObserverEntry, RuntimeFile};
+use quorate_cli_io::local::{further_shards, shard_dir};
+use quorate_cli_io::output::print_message;
 
 /// The file that [`lock`] locks.
 const LOCK: &str = "orders.lock";

@@ -8,10 +8,10 @@ use quorate_client::router::Router;
 
 use super::cluster::{ASK_TIMEOUT, Cluster};
 use super::{child, ports};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
-use quorate_cli_common::local::runtime::ObserverEntry;
-use quorate_cli_common::output::print_message;
+use quorate_cli_io::exit::Failure;
+use quorate_cli_io::local::process::{POLL_INTERVAL, Process};
+use quorate_cli_io::local::runtime::ObserverEntry;
+use quorate_cli_io::output::print_message;
 
 /// The maximum time to wait for the observers to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@
 //! * `ports`: chooses the ports.
 //! * `control`: kills, restarts and stops processes.
 //!
-//! The layout of the cluster's directory is in [`quorate_cli_common::local`], because every command reads it.
+//! The layout of the cluster's directory is in [`quorate_cli_io::local`], because every command reads it.
 
 pub mod cluster;
 mod observers;

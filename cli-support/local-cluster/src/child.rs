@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quorate_cli_common::exit::Failure;
+use quorate_cli_io::exit::Failure;
 
 /// The maximum time for a process to start listening. A node replays its log first.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
