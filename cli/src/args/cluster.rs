@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand, value_parser};
-use quorate_admin::membership::Machine;
+use quorate_admin::membership::MachineName;
 use quorate_client::parse_address;
 use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
@@ -98,7 +98,7 @@ pub(crate) enum MachineCommand {
     Remove {
         /// The names, numbers or addresses of the machines as shown by `quorate status`, such as n2, 2 or 10.0.0.2
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
-        machines: Vec<Machine>,
+        machines: Vec<MachineName>,
     },
     /// Replace a permanently lost machine with a new one
     ///
@@ -107,7 +107,7 @@ pub(crate) enum MachineCommand {
     Replace {
         /// The name, number or address of the lost machine, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
-        old: Machine,
+        old: MachineName,
         /// The address of the new machine
         new: String,
     },
@@ -116,15 +116,17 @@ pub(crate) enum MachineCommand {
     Drain {
         /// The name, number or address of the machine as shown by `quorate status`, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
-        machine: Machine,
+        machine: MachineName,
     },
 }
 
-fn parse_machine(text: &str) -> Result<Machine, String> {
+fn parse_machine(text: &str) -> Result<MachineName, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
     match digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => parse_node(text).map(Machine::Node),
-        false => parse_address(text.trim()).map(Machine::Address).map_err(|why| why.to_string()),
+        true => parse_node(text).map(MachineName::Node),
+        false => {
+            parse_address(text.trim()).map(MachineName::Address).map_err(|why| why.to_string())
+        }
     }
 }
 

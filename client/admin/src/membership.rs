@@ -27,7 +27,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A machine, as specified by an operator.
 #[derive(Clone, Debug)]
-pub enum Machine {
+pub enum MachineName {
     Node(NodeId),
     /// The address of the machine's server or node.
     Address(String),
@@ -42,7 +42,7 @@ struct MachineParts {
 }
 
 impl MachineParts {
-    fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, AdminError> {
+    fn of(machine: &MachineName, status: &ServerStatus) -> Result<Self, AdminError> {
         let unknown = |name: &dyn std::fmt::Display| {
             AdminError::invalid(format!(
                 "the cluster has no machine {name}; run `quorate status` to list the names and \
@@ -50,21 +50,23 @@ impl MachineParts {
             ))
         };
         let node_address = match machine {
-            Machine::Node(node) if status.nodes.is_replaced(*node) => {
+            MachineName::Node(node) if status.nodes.is_replaced(*node) => {
                 return Ok(Self { server: None, nodes: Members::default().with(*node) });
             }
-            Machine::Node(node) => {
+            MachineName::Node(node) => {
                 status.nodes.get(node).ok_or_else(|| unknown(node))?.address.clone()
             }
-            Machine::Address(address) if !status.nodes.at(address).is_empty() => address.clone(),
-            Machine::Address(address) => node_beside(address).unwrap_or_default(),
+            MachineName::Address(address) if !status.nodes.at(address).is_empty() => {
+                address.clone()
+            }
+            MachineName::Address(address) => node_beside(address).unwrap_or_default(),
         };
         let parts = Self {
             server: status.server_beside(&node_address),
             nodes: status.nodes.at(&node_address),
         };
         match machine {
-            Machine::Address(address) if parts.server.is_none() && parts.nodes.is_empty() => {
+            MachineName::Address(address) if parts.server.is_none() && parts.nodes.is_empty() => {
                 Err(unknown(address))
             }
             _ => Ok(parts),
@@ -198,7 +200,7 @@ impl<'a> Registry<'a> {
 
     /// Removes machines permanently, one after the other. Refuses to remove all registry members.
     #[boxed(?Send)]
-    pub async fn remove(&self, machines: &[Machine]) -> Result<(), AdminError> {
+    pub async fn remove(&self, machines: &[MachineName]) -> Result<(), AdminError> {
         let status = self.status().await?;
         // Look up all machines first, so that a typo does not leave only some of them removed.
         let found = machines.iter().map(|machine| MachineParts::of(machine, &status));
@@ -280,14 +282,14 @@ impl<'a> Registry<'a> {
 
     /// Replaces a permanently lost machine with the one at the address `new`.
     #[boxed(?Send)]
-    pub async fn replace(&self, old: Machine, new: String) -> Result<(), AdminError> {
+    pub async fn replace(&self, old: MachineName, new: String) -> Result<(), AdminError> {
         let old = match old {
             // The operator can give the address of the machine's server or of its node. If the command is being
             // repeated, the registry may no longer know either address.
-            Machine::Address(address) => {
+            MachineName::Address(address) => {
                 self.status().await?.server_beside(&address).unwrap_or(address)
             }
-            Machine::Node(node) => {
+            MachineName::Node(node) => {
                 MachineParts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
                     AdminError::invalid(format!(
                         "{node} is not a registry member, so it cannot be replaced; use `quorate \
@@ -314,7 +316,7 @@ impl<'a> Registry<'a> {
     /// Moves the coordinator role off a machine so that it can be stopped. Refuses if the cluster would be unavailable
     /// without that machine.
     #[boxed(?Send)]
-    pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
+    pub async fn drain(&self, machine: &MachineName) -> Result<(), AdminError> {
         let parts = MachineParts::of(machine, &self.status().await?)?;
         let name = parts.name();
         let node = parts.nodes.iter().last();

@@ -36,12 +36,12 @@ pub struct Recorded {
 /// A recording that has begun. The processes stop by themselves if it is dropped.
 #[derive(Debug)]
 pub struct Recording<'a> {
-    sources: Vec<Source<'a>>,
+    sources: Vec<RecordedProcess<'a>>,
 }
 
 /// One process.
 #[derive(Debug)]
-struct Source<'a> {
+struct RecordedProcess<'a> {
     client: &'a Router,
     id: u64,
     name: String,
@@ -65,7 +65,7 @@ impl<'a> Recording<'a> {
     pub async fn start(client: &'a Router) -> Result<Self, AdminError> {
         let status = Operator::new(client).status(CALL_TIMEOUT / 4).await;
         let id = getrandom::u64().map_err(AdminError::unavailable)?;
-        let source = |name, address: &String, is_node| Source {
+        let source = |name, address: &String, is_node| RecordedProcess {
             client,
             id,
             name,
@@ -135,7 +135,7 @@ impl<'a> Recording<'a> {
     }
 }
 
-impl Source<'_> {
+impl RecordedProcess<'_> {
     async fn follow(&mut self, ended: &Ended, bytes: &AtomicUsize, bytes_max: usize) {
         loop {
             let stops = ended.get().is_some();

@@ -38,13 +38,13 @@ use crate::token::Token;
 pub struct Router {
     /// The shard at the router's addresses.
     own: Shard,
-    shared: Arc<Shared>,
+    shared: Arc<RouterState>,
     /// Whether the router sends requests only to `own`.
     is_pinned: bool,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct RouterState {
     clusters: Clusters,
     /// The lock queue mirrors, keyed by user and lock name.
     lock_mirrors: PerKey<(Option<Name>, Key), tokio::sync::Mutex<Mirror>>,
@@ -54,8 +54,10 @@ impl Router {
     /// A router over a connection.
     #[must_use]
     pub fn new(connection: Connection) -> Self {
-        let shared =
-            Shared { clusters: Clusters::new(connection.clone()), lock_mirrors: PerKey::default() };
+        let shared = RouterState {
+            clusters: Clusters::new(connection.clone()),
+            lock_mirrors: PerKey::default(),
+        };
         Self {
             own: Shard { connection, user: None, via: None },
             shared: Arc::new(shared),

@@ -60,11 +60,11 @@ enum Unpacked {
     /// The two halves of the hash. Leaving out zero makes room for the enum's tag.
     Hash(NonZeroU64, u64),
     /// The packed value and headers are empty.
-    Shared(Arc<Shared>),
+    Shared(Arc<HashedContent>),
 }
 
 #[derive(PartialEq, Eq)]
-struct Shared {
+struct HashedContent {
     hash: [u64; 2],
     content: (Value, Headers),
 }
@@ -146,7 +146,7 @@ impl Record {
         let hash = hash_of(key.as_bytes(), content, &metadata);
         match Unpacked::beside(content, hash) {
             Some(unpacked) => Self::pack(key, content, metadata, unpacked),
-            None => Self::sharing(key, Shared { hash, content: (value, headers) }, metadata),
+            None => Self::sharing(key, HashedContent { hash, content: (value, headers) }, metadata),
         }
     }
 
@@ -161,10 +161,10 @@ impl Record {
         let kept = before.filter(|before| before.content() == content);
         let copy = || (content.0.into(), content.1.to_vec().into());
         let content = kept.map_or_else(copy, Self::to_content);
-        Self::sharing(key, Shared { hash, content }, metadata)
+        Self::sharing(key, HashedContent { hash, content }, metadata)
     }
 
-    fn sharing(key: &Key, shared: Shared, metadata: Metadata) -> Self {
+    fn sharing(key: &Key, shared: HashedContent, metadata: Metadata) -> Self {
         Self::pack(key, (&[], &[]), metadata, Unpacked::Shared(Arc::new(shared)))
     }
 

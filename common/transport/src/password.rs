@@ -19,7 +19,7 @@ use quorate_protocol::ids::ClusterId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::admission::budget::PerKey;
-use crate::admission::owner::Source;
+use crate::admission::owner::SourceAddress;
 use crate::admission::turns::Turns;
 use crate::sync::Mutex;
 
@@ -121,10 +121,10 @@ pub async fn in_turn<T: Send + 'static>(
     from: Option<IpAddr>,
     check: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    type Queue = PerKey<(Option<Source>, String), tokio::sync::Mutex<()>>;
+    type Queue = PerKey<(Option<SourceAddress>, String), tokio::sync::Mutex<()>>;
     static OF_USER: LazyLock<Queue> = LazyLock::new(PerKey::default);
-    static OF_ALL: LazyLock<Turns<Option<Source>>> = LazyLock::new(|| Turns::new(1, 1));
-    let source = from.map(Source::of);
+    static OF_ALL: LazyLock<Turns<Option<SourceAddress>>> = LazyLock::new(|| Turns::new(1, 1));
+    let source = from.map(SourceAddress::of);
     let _user = OF_USER.get((source, user.to_owned()), Default::default).lock_owned().await;
     OF_ALL.run_blocking(source, check).await
 }

@@ -18,7 +18,7 @@ use quorate_transport::OwnNode;
 use quorate_transport::admission::account::{Account, Urgency, accounts};
 use quorate_transport::admission::audit;
 use quorate_transport::admission::budget::PerKey;
-use quorate_transport::admission::owner::Source;
+use quorate_transport::admission::owner::SourceAddress;
 use quorate_transport::admission::table::LoginCount;
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::password::PasswordKey;
@@ -57,7 +57,7 @@ enum CacheKey {
     Certificate(Principal),
     Token(String),
     /// The fields are the source, the user's name, and the lease that is renewed.
-    Password(Source, String, Option<String>),
+    Password(SourceAddress, String, Option<String>),
 }
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ pub struct Logins {
     node: OwnNode,
     known: Mutex<HashMap<CacheKey, Arc<Known>>>,
     /// Lets parallel requests with the same password wait for one check.
-    checks: PerKey<(Source, String), tokio::sync::Mutex<()>>,
+    checks: PerKey<(SourceAddress, String), tokio::sync::Mutex<()>>,
 }
 
 /// A request that has been charged, and whose caller may not be known yet.
@@ -245,7 +245,7 @@ impl Logins {
         let name = text.parse::<Name>().ok();
         let account = source_account(visitor);
         let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
-        let queue = (Source::of(visitor.origin.ip()), text.to_owned());
+        let queue = (SourceAddress::of(visitor.origin.ip()), text.to_owned());
         let turn = self.checks.get(queue, Default::default).lock_owned().await;
         if let Some(known) = self.find(visitor, &arrival.credentials) {
             return Ok(known.caller.clone());
@@ -351,7 +351,7 @@ fn cache_key(visitor: &Visitor, credentials: &Credentials) -> CacheKey {
         Credentials::Certificate => CacheKey::Certificate(visitor.principal.clone()),
         Credentials::Token(token) => CacheKey::Token(token.clone()),
         Credentials::Password { name, lease, .. } => {
-            CacheKey::Password(Source::of(visitor.origin.ip()), name.clone(), lease.clone())
+            CacheKey::Password(SourceAddress::of(visitor.origin.ip()), name.clone(), lease.clone())
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Principal};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::admission::account::{Account, Urgency, accounts};
 use quorate_transport::admission::budget::Held;
-use quorate_transport::admission::owner::{Owner, Source};
+use quorate_transport::admission::owner::{Owner, SourceAddress};
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::sync::Mutex;
 
@@ -188,7 +188,7 @@ impl Ticket {
     /// Returns the owner of the request's turns.
     #[must_use]
     pub fn owner(&self, who: &Principal) -> Owner {
-        Owner::of(who, Source::of(self.visitor.origin.ip()))
+        Owner::of(who, SourceAddress::of(self.visitor.origin.ip()))
     }
 }
 

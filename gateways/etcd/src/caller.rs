@@ -25,7 +25,7 @@ const NO_LEADER_GRACE: Duration = Duration::from_secs(2);
 
 /// The state of this machine that the etcd methods share.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct OwnMachine {
     pub(crate) cluster: KnownCluster,
     pub(crate) node: OwnNode,
     pub(crate) feed: Arc<Feed<EncodedEvent>>,
@@ -46,7 +46,7 @@ pub(crate) struct Machine {
 /// The two cached encodings of a change as a watch response field: without the previous value, and with it.
 pub(crate) type EncodedEvent = [OnceLock<Vec<u8>>; 2];
 
-impl Machine {
+impl OwnMachine {
     /// Returns whether this machine has a leader, in etcd's sense of the word.
     pub(crate) fn has_leader(&self) -> bool {
         self.node.with_standing(|it| it.is_current)
@@ -81,7 +81,7 @@ impl Machine {
 #[derive(Debug)]
 pub(crate) struct EtcdCaller {
     caller: Arc<Caller>,
-    pub(crate) machine: Arc<Machine>,
+    pub(crate) machine: Arc<OwnMachine>,
     /// `None` for the gateway's own work.
     pub(crate) ticket: Option<Arc<Ticket>>,
 }
@@ -107,7 +107,7 @@ impl EtcdCaller {
 
     pub(crate) fn new(
         caller: Arc<Caller>,
-        machine: Arc<Machine>,
+        machine: Arc<OwnMachine>,
         ticket: Option<Arc<Ticket>>,
     ) -> Arc<Self> {
         Arc::new(Self { caller, machine, ticket })

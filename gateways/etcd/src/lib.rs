@@ -84,7 +84,7 @@ use quorate_transport::{KnownCluster, OwnNode, boxed};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use self::caller::{EtcdCaller, Machine};
+use self::caller::{EtcdCaller, OwnMachine};
 use self::counts::Counts;
 use self::methods::Port;
 
@@ -127,7 +127,7 @@ pub async fn serve(
     let Config { cluster, node, tls, hosts, version, metrics } = config;
     let feed = Feed::new(client.clone());
     let hosts = Hosts { names: hosts, is_loopback: at.ip().is_loopback(), has_tls: tls.is_some() };
-    let machine = Arc::new(Machine {
+    let machine = Arc::new(OwnMachine {
         conversions: Turns::new(1, 1),
         cluster,
         logins: Logins::new(client.clone(), node.clone()),

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::body::{Frames, decode};
-use crate::caller::{EtcdCaller, Machine};
+use crate::caller::{EtcdCaller, OwnMachine};
 use crate::frame::{Framed, Pieces};
 use crate::response::{Encoding, ResponseBody};
 use crate::status::Status;
@@ -52,7 +52,7 @@ type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 
 /// An incoming call whose body has not been read yet.
 pub(crate) struct Call {
-    machine: Arc<Machine>,
+    machine: Arc<OwnMachine>,
     arrival: Arrival,
     body: Incoming,
     encoding: Encoding,
@@ -67,7 +67,7 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn new(
-        machine: Arc<Machine>,
+        machine: Arc<OwnMachine>,
         arrival: Arrival,
         request: Request<Incoming>,
         encoding: Encoding,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_ledger::audit::{self, Audit, AuditPlan};
-use quorate_ledger::core::{Config, Machine, ROUND_TIMEOUT, Recovered, Voted};
+use quorate_ledger::core::{Config, LedgerMachine, ROUND_TIMEOUT, Recovered, Voted};
 use quorate_ledger::format::{
     Action, AdminAction, Administrators, Ask, BLOCKS_AT_ONCE_MAX, BadReceipt, Block, Body,
     Certificate, Claim, Decided, Failure, FileError, Height, LedgerFile, Member, Motion, Outcome,
@@ -361,7 +361,7 @@ fn nobody_can_collect_approvals_for_the_successor_of_a_future_motion() {
 
 /// Four machines with the same blocks. The first claims more, and takes nine seconds for each full batch.
 struct WithSlowMachine {
-    machines: RefCell<Vec<Machine>>,
+    machines: RefCell<Vec<LedgerMachine>>,
     blocks: Vec<Decided>,
     now: Cell<Duration>,
 }
@@ -409,7 +409,7 @@ fn the_audit_turns_away_from_a_slow_machine() {
         let config = Config { key: key(number), file: file.clone(), round_timeout: ROUND_TIMEOUT };
         let state = State::load(&state.save()).unwrap();
         let recovered = Recovered { state, log: vec![], voted: Voted::default(), evidence: vec![] };
-        Machine::new(Moment(0), config, recovered)
+        LedgerMachine::new(Moment(0), config, recovered)
     };
     let machines = RefCell::new((1..=4).map(machine).collect());
     let machines = WithSlowMachine { machines, blocks, now: Cell::default() };

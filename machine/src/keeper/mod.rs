@@ -66,11 +66,11 @@ pub(crate) struct Roles {
 /// A handle to a running keeper.
 #[derive(Clone)]
 pub(crate) struct Keeper {
-    shared: Arc<Shared>,
+    shared: Arc<KeeperState>,
     inbox: KeeperInbox,
 }
 
-struct Shared {
+struct KeeperState {
     home: Home,
     roles: Roles,
     remembered_servers: Vec<String>,
@@ -96,7 +96,7 @@ impl Keeper {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }
         let remembered = (!retired.is_empty()).then(|| home.remembered_servers(&roles.configured));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(KeeperState {
             remembered_servers: remembered.unwrap_or_default(),
             home,
             roles,
@@ -179,7 +179,7 @@ fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<F
     )
 }
 
-impl Shared {
+impl KeeperState {
     async fn serve(self: &Arc<Self>, mut calls: mpsc::UnboundedReceiver<KeeperCall>) {
         let mut identity = (Instant::now(), self.identity());
         while let Some((who, request, responder)) = calls.recv().await {

@@ -101,7 +101,7 @@ fn disk_of(identity: &str) -> Result<Disk, String> {
 /// Fails with a sentence for the operator if the files cannot be read, or hold no usable state.
 pub fn read(files: Arc<dyn DataFiles>) -> Result<Option<SavedState>, String> {
     let list = files.list().map_err(|error| error.to_string())?;
-    let files = Reader(Arc::new(Shared { files, list, last: Mutex::default() }));
+    let files = Reader(Arc::new(ReaderInner { files, list, last: Mutex::default() }));
     let identity = [NODE.file, OBSERVER.file].into_iter().find(|it| files.file(it).is_some());
     let is_node = identity != Some(OBSERVER.file);
     let text =
@@ -179,9 +179,9 @@ pub fn install(
 
 /// Reads files through a cache of one chunk.
 #[derive(Clone)]
-struct Reader(Arc<Shared>);
+struct Reader(Arc<ReaderInner>);
 
-struct Shared {
+struct ReaderInner {
     files: Arc<dyn DataFiles>,
     list: FileList,
     /// The file, the offset and the bytes of the last chunk.
@@ -222,7 +222,7 @@ impl Reader {
 
 impl OpenFile {
     fn read_some(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let Shared { files, last, .. } = &*self.reader.0;
+        let ReaderInner { files, last, .. } = &*self.reader.0;
         let mut last = last.lock();
         let start = offset - offset % CHUNK_BYTES as u64;
         if last.0 != self.name || last.1 != start {

@@ -20,7 +20,7 @@ use quorate_protocol::view::{NODES_MAX, Registration, node_beside};
 
 /// A place that holds a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Source {
+pub struct RecoverySource {
     /// The argument of `--from` that selects this source.
     pub name: String,
     /// The disk id, if this is the live data of one of the machines.
@@ -36,7 +36,7 @@ pub struct Source {
 pub struct Findings {
     /// The machines that become the new cluster.
     pub machines: Vec<MachineSurvey>,
-    pub sources: Vec<Source>,
+    pub sources: Vec<RecoverySource>,
     /// The clusters in the surveyed archives, readable or not, with their last revisions. The oldest is first. The new
     /// cluster takes their place there.
     pub archived: Vec<(ClusterId, Revision)>,
@@ -68,7 +68,7 @@ pub enum Choice {
     Ambiguous,
 }
 
-impl Source {
+impl RecoverySource {
     /// Returns the revision after which this source may lack writes of `other`, or `None` if it has them all.
     #[must_use]
     pub fn lacks(&self, other: &Self) -> Option<Revision> {
@@ -196,7 +196,8 @@ impl Findings {
 
     /// Returns whether one of the machines has all data of this node.
     fn has_node(&self, known: &Registration) -> bool {
-        let is_whole = |it: &Source| it.state.is_intact && it.state.end.entry >= known.floor;
+        let is_whole =
+            |it: &RecoverySource| it.state.is_intact && it.state.end.entry >= known.floor;
         !known.lost_data
             && self.sources.iter().any(|it| it.live == Some(known.disk_id) && is_whole(it))
     }
@@ -221,8 +222,9 @@ impl Findings {
     /// Proposes the source to keep.
     #[must_use]
     pub fn choose(&self) -> Choice {
-        let has_all =
-            |source: &Source| self.sources.iter().all(|other| source.lacks(other).is_none());
+        let has_all = |source: &RecoverySource| {
+            self.sources.iter().all(|other| source.lacks(other).is_none())
+        };
         let with_writes = || self.sources.iter().enumerate().filter(|(_, it)| it.state.has_writes);
         let candidates = with_writes().filter(|(_, source)| has_all(source));
         match candidates
@@ -236,7 +238,7 @@ impl Findings {
 
     /// Returns whether `kept` provably has every acknowledged write of its cluster: every node has answered intact.
     #[must_use]
-    pub fn loses_nothing(&self, kept: &Source) -> bool {
+    pub fn loses_nothing(&self, kept: &RecoverySource) -> bool {
         let Some(registry) = self.newest_registry(kept.state.end.cluster) else { return false };
         // A minority of the servers may not know of nodes that were added later.
         let servers = self.registries().filter(|it| registry.members.contains(&it.own)).count();
@@ -270,7 +272,7 @@ impl Findings {
     #[must_use]
     pub fn settings(
         &self,
-        kept: Option<&Source>,
+        kept: Option<&RecoverySource>,
         shard: Option<ShardIdentity>,
         named: &[String],
     ) -> Settings {
@@ -292,7 +294,12 @@ impl Findings {
         settings
     }
 
-    fn lineage(&self, kept: Option<&Source>, inherited: &Lineage, named: &[String]) -> Lineage {
+    fn lineage(
+        &self,
+        kept: Option<&RecoverySource>,
+        inherited: &Lineage,
+        named: &[String],
+    ) -> Lineage {
         let mut lineage = Lineage::default();
         if let Some(kept) = kept {
             let StateSummary { end, committed, .. } = kept.state;
@@ -323,7 +330,7 @@ impl Findings {
             .chain(self.registries().map(|it| it.cluster));
         let unread = live.chain(self.retired().map(|it| it.cluster)).map(|it| (it, Revision(0)));
         // The revisions of a cluster that was rolled back say nothing about its archive.
-        let read = self.sources.iter().map(|Source { state, .. }| {
+        let read = self.sources.iter().map(|RecoverySource { state, .. }| {
             (state.end.cluster, if state.is_rolled_back { Revision(0) } else { state.end.revision })
         });
         let earlier = self.all_settings().flat_map(|(_, it)| &it.lineage.predecessors);

@@ -5,7 +5,12 @@ use quorate_protocol::rpc::recovery::AppliedRevision;
 
 use super::*;
 
-fn source(cluster: u128, revision: u64, (epoch, index): (u64, u64), last_write: u64) -> Source {
+fn source(
+    cluster: u128,
+    revision: u64,
+    (epoch, index): (u64, u64),
+    last_write: u64,
+) -> RecoverySource {
     let revision = Revision(revision);
     let end =
         SavedPosition { cluster: ClusterId(cluster), revision, entry: EntryId::new(epoch, index) };
@@ -18,13 +23,13 @@ fn source(cluster: u128, revision: u64, (epoch, index): (u64, u64), last_write: 
         last_write,
         ..StateSummary::default()
     };
-    Source { state, ..Source::default() }
+    RecoverySource { state, ..RecoverySource::default() }
 }
 
-fn successor_of(old: &Source, cluster: u128) -> Source {
+fn successor_of(old: &RecoverySource, cluster: u128) -> RecoverySource {
     let findings = Findings { sources: vec![old.clone()], ..Findings::default() };
     let settings = Some(findings.settings(Some(old), None, &[]));
-    Source { settings, ..source(cluster, 5_000, (9, 5_000), 100) }
+    RecoverySource { settings, ..source(cluster, 5_000, (9, 5_000), 100) }
 }
 
 #[test]
@@ -56,7 +61,7 @@ fn a_source_is_proposed_only_if_it_has_the_writes_of_all_others() {
 #[test]
 fn revisions_that_a_rollback_has_used_again_do_not_count_as_kept() {
     let intact = source(1, 50, (2, 52), 50);
-    let mut backup = Source { saved_at: Some(Timestamp(60)), ..source(1, 50, (0, 0), 0) };
+    let mut backup = RecoverySource { saved_at: Some(Timestamp(60)), ..source(1, 50, (0, 0), 0) };
     backup.state.last_write = None;
     let mut later = source(1, 20, (2, 22), 200);
     later.state.committed = Revision(1);

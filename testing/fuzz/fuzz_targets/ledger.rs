@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{choose, ledger};
 use quorate_ledger::audit::Audit;
 use quorate_ledger::core::{
-    CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted,
+    CallId, Config, Event, Input, LedgerMachine, ROUND_TIMEOUT, Recovered, Voted,
 };
 use quorate_ledger::format::{
     Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, SignedMotion,
@@ -39,7 +39,7 @@ fn handle(event: Event) {
         evidence: Vec::new(),
     };
     let mut machine =
-        Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
+        LedgerMachine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
     machine.handle(Moment(1), event);
     machine.advance(Moment(1));
     machine.advance(Moment(60_000_000));

@@ -77,7 +77,7 @@ pub struct SpanOptions {
 /// Writes the spans of a process. Keep it for as long as the process runs: dropping it writes the
 /// queued spans and closes the file.
 pub struct ChromeTrace {
-    shared: Arc<Shared>,
+    shared: Arc<ChromeState>,
     supervisor: Option<JoinHandle<()>>,
 }
 
@@ -104,7 +104,7 @@ where
 }
 
 /// Shared by the layer, the file and the supervisor.
-struct Shared {
+struct ChromeState {
     file: Mutex<PathBuf>,
     /// The total number of span starts and ends that have been queued.
     queued: AtomicU64,
@@ -171,7 +171,7 @@ impl ChromeTrace {
         S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
     {
         let shared =
-            Arc::new(Shared::new(parts.as_ref().map(RotatedFiles::path).unwrap_or_default()));
+            Arc::new(ChromeState::new(parts.as_ref().map(RotatedFiles::path).unwrap_or_default()));
         let unix_ns = recorder
             .time()
             .at(Instant::now())
@@ -206,7 +206,7 @@ impl Drop for ChromeTrace {
     }
 }
 
-impl Shared {
+impl ChromeState {
     fn new(file: PathBuf) -> Self {
         Self {
             file: Mutex::new(file),
@@ -269,7 +269,7 @@ impl Shared {
 /// A thread that requests flushes, rotates the files and reports problems.
 struct Supervisor {
     guard: Arc<Mutex<FlushGuard>>,
-    shared: Arc<Shared>,
+    shared: Arc<ChromeState>,
     parts: Option<RotatedFiles>,
     header: SpanHeader,
     options: SpanOptions,
@@ -356,7 +356,7 @@ where
     S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
 {
     inner: Arc<ChromeLayer<S>>,
-    shared: Arc<Shared>,
+    shared: Arc<ChromeState>,
 }
 
 /// Marks a span whose start was written, and whose end must therefore be written too.
@@ -412,14 +412,14 @@ struct SpanFile {
     header: Option<String>,
     /// Set if the header was the last thing written, so that the next entry needs a comma.
     comma: bool,
-    shared: Arc<Shared>,
+    shared: Arc<ChromeState>,
 }
 
 /// The first bytes that tracing-chrome writes.
 const OPENING: &[u8] = b"[\n";
 
 impl SpanFile {
-    fn new(file: Output, header: &SpanHeader, shared: &Arc<Shared>) -> Self {
+    fn new(file: Output, header: &SpanHeader, shared: &Arc<ChromeState>) -> Self {
         shared.state().open_files += 1;
         Self { file: Some(file), header: Some(header.line()), comma: false, shared: shared.clone() }
     }

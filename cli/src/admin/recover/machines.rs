@@ -28,7 +28,7 @@ const CLOCK_DIFFERENCE_MS_MAX: u64 = 60_000;
 const LOG_BYTES: u64 = 16 << 20;
 
 /// A process that has answered.
-pub(super) struct Machine {
+pub(super) struct SurveyedMachine {
     pub(super) address: String,
     pub(super) survey: MachineSurvey,
     /// How far the machine's clock is ahead of ours.
@@ -38,12 +38,12 @@ pub(super) struct Machine {
 
 pub(super) struct Machines {
     pub(super) credentials: Credentials,
-    answered: Vec<Machine>,
+    answered: Vec<SurveyedMachine>,
     /// The addresses that did not answer, and why.
     pub(super) silent: Vec<(String, String)>,
 }
 
-impl Machine {
+impl SurveyedMachine {
     async fn survey(address: &str, credentials: &Credentials) -> Result<Self, String> {
         let survey = survey(address, credentials).await?;
         let clock_ms = i128::from(survey.time.0) - i128::from(now_ms());
@@ -141,7 +141,7 @@ impl Machines {
         let mut all =
             Self { credentials: credentials.clone(), answered: Vec::new(), silent: Vec::new() };
         let found = join_all(
-            named.iter().map(|address| Machine::survey_by(address, credentials, deadline)),
+            named.iter().map(|address| SurveyedMachine::survey_by(address, credentials, deadline)),
         )
         .await;
         for (address, found) in named.iter().zip(found) {
@@ -168,12 +168,12 @@ impl Machines {
     }
 
     /// Returns the processes that have answered, including observers.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Machine> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &SurveyedMachine> {
         self.answered.iter()
     }
 
     /// Returns the processes that become the new cluster.
-    pub(super) fn founders(&self) -> impl Iterator<Item = &Machine> {
+    pub(super) fn founders(&self) -> impl Iterator<Item = &SurveyedMachine> {
         self.all().filter(|it| !it.is_observer())
     }
 
@@ -206,7 +206,7 @@ impl Machines {
     /// Checks the clocks, and the free space for a state of this size.
     pub(super) fn check_resources(&self, state_bytes: u64) -> Result<(), Failure> {
         let needed = 2 * state_bytes + LOG_BYTES;
-        for Machine { address, survey, clock_ms, .. } in self.founders() {
+        for SurveyedMachine { address, survey, clock_ms, .. } in self.founders() {
             let why = match survey.free_bytes.filter(|free| survey.node.is_some() && *free < needed)
             {
                 Some(free) => format!(
@@ -242,7 +242,7 @@ impl Machines {
         let mut offset = 0;
         for part in store.encoded(CHUNK_BYTES).map(Bytes::from) {
             for chunk in part.chunks(CHUNK_BYTES).map(|chunk| part.slice_ref(chunk)) {
-                let stage = async |machine: &Machine| {
+                let stage = async |machine: &SurveyedMachine| {
                     let seen = machine.survey.disk;
                     let call = machine.keeper.stage(
                         within(CALL_TIMEOUT),

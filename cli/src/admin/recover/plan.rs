@@ -7,7 +7,7 @@ use quorate_mqtt::core::records;
 use quorate_mqtt::devices::shared_subscriptions_warning;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::units::counted;
-use quorate_server::recovery::{Findings, Obstacle, Source};
+use quorate_server::recovery::{Findings, Obstacle, RecoverySource};
 use quorate_store::Store;
 
 use serde::Serialize;
@@ -58,7 +58,7 @@ impl<'a> RecoveryJson<'a> {
 /// Lists the sources, and the machines that have not answered.
 pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {
     let mut rows = vec![["SOURCE", "CLUSTER", "KEYS", "REVISION", "LAST WRITE"].map(String::from)];
-    for Source { name, state, .. } in &findings.sources {
+    for RecoverySource { name, state, .. } in &findings.sources {
         let last = state.last_write.map_or("-".to_owned(), time::local);
         let damage = if state.is_intact { "" } else { " (has lost data)" };
         let (cluster, revision) = (state.end.cluster.to_string(), state.end.revision.to_string());
@@ -123,7 +123,7 @@ pub(super) fn describe(
     store: &Store,
     machines: &Machines,
 ) -> String {
-    let empty = Source::default();
+    let empty = RecoverySource::default();
     let source = kept.map_or(&empty, |index| &findings.sources[index]);
     let mut lines = vec![String::new()];
     lines.push(match kept {
@@ -188,17 +188,22 @@ pub(super) fn describe(
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-fn losses(findings: &Findings, kept: &Source, store: &Store, has_source: bool) -> Vec<String> {
+fn losses(
+    findings: &Findings,
+    kept: &RecoverySource,
+    store: &Store,
+    has_source: bool,
+) -> Vec<String> {
     if has_source && findings.loses_nothing(kept) {
         return vec!["No write is lost, unless the disks themselves were rolled back: every node has answered intact.".to_owned()];
     }
-    let lost = |other: &Source| {
+    let lost = |other: &RecoverySource| {
         let after = if has_source {
             kept.lacks(other)?
         } else {
             other.state.has_writes.then(Default::default)?
         };
-        let Source { name, state, .. } = other;
+        let RecoverySource { name, state, .. } = other;
         let has_parted = state.end.cluster == kept.state.end.cluster
             && state.is_rolled_back != kept.state.is_rolled_back;
         Some(match after < state.end.revision {

@@ -9,11 +9,11 @@ use quorate_cli_io::output::print_message;
 use quorate_node::shell::offline::SavedState;
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::recovery::StateSummary;
-use quorate_server::recovery::{Choice, Findings, Source};
+use quorate_server::recovery::{Choice, Findings, RecoverySource};
 use quorate_store::Store;
 use quorate_transport::Credentials;
 
-use super::machines::{Machine, Machines};
+use super::machines::{Machines, SurveyedMachine};
 use crate::archive::{self, Reader};
 use crate::args::Recover;
 use crate::sources::{Place, RETIRED, is_backup, read_backup};
@@ -89,7 +89,7 @@ impl Survey {
         Ok(survey)
     }
 
-    fn add(&mut self, source: Source, origin: Origin) -> usize {
+    fn add(&mut self, source: RecoverySource, origin: Origin) -> usize {
         self.findings.sources.push(source);
         self.origins.push(origin);
         self.origins.len() - 1
@@ -98,7 +98,7 @@ impl Survey {
     fn add_read(&mut self, name: String, saved: SavedState) -> usize {
         let SavedState { store, summary, settings, .. } = saved;
         self.add(
-            Source { name, live: None, state: summary, settings, saved_at: None },
+            RecoverySource { name, live: None, state: summary, settings, saved_at: None },
             Origin::Read(Some(Box::new(store))),
         )
     }
@@ -158,8 +158,8 @@ impl Survey {
         Ok(self.add_read(format!("{name} --at {}", saved.store.revision()), saved))
     }
 
-    async fn read_machine(&mut self, machine: &Machine) {
-        let Machine { address, survey, .. } = machine;
+    async fn read_machine(&mut self, machine: &SurveyedMachine) {
+        let SurveyedMachine { address, survey, .. } = machine;
         let is_observer = machine.is_observer();
         let remote = |data| Place::Remote { address: address.clone(), data, is_observer };
         let place = remote(survey.disk.name());
@@ -167,7 +167,7 @@ impl Survey {
             let state = summary.knowing(survey.applied);
             let live = Some(survey.disk.id).filter(|_| !is_observer);
             self.add(
-                Source { name: address.clone(), live, state, settings, saved_at: None },
+                RecoverySource { name: address.clone(), live, state, settings, saved_at: None },
                 Origin::Files(place),
             );
         }
@@ -181,7 +181,7 @@ impl Survey {
             if let Some(state) = state {
                 let settings = retired.settings.clone();
                 self.add(
-                    Source { name, live: None, state, settings, saved_at: None },
+                    RecoverySource { name, live: None, state, settings, saved_at: None },
                     Origin::Files(place),
                 );
             }
@@ -218,7 +218,13 @@ impl Survey {
         let SavedState { summary, settings, .. } =
             place.expect_state(name, &self.credentials).await?;
         Ok(self.add(
-            Source { name: name.to_owned(), live: None, state: summary, settings, saved_at: None },
+            RecoverySource {
+                name: name.to_owned(),
+                live: None,
+                state: summary,
+                settings,
+                saved_at: None,
+            },
             Origin::Files(place),
         ))
     }
@@ -284,7 +290,7 @@ impl Survey {
     /// Replaces the live data of the machines with what they have retired. It can no longer change.
     pub(super) fn note_retired(&mut self, before: &Machines, after: &Machines) {
         for (before, after) in before.founders().zip(after.founders()) {
-            let is_own = |it: &Source| it.live == Some(before.survey.disk.id);
+            let is_own = |it: &RecoverySource| it.live == Some(before.survey.disk.id);
             let Some(index) = self.findings.sources.iter().position(is_own) else { continue };
             let mut new =
                 after.survey.retired.iter().filter(|it| !before.survey.retired.contains(it));

@@ -39,7 +39,7 @@ pub(super) type Reply = Result<(NodeId, KvResponse), Error>;
 
 /// The state shared by all requests.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ConnectionState {
     pub(super) discovery: Discovery,
     pub(super) preferences: Preferences,
     pub(super) tokens: Tokens,
@@ -51,7 +51,7 @@ pub(super) struct Shared {
     pub(super) revision: Revision,
 }
 
-impl Shared {
+impl ConnectionState {
     pub(super) fn new(discovery: Discovery, tokens: Tokens, rng: SeededRng) -> Self {
         Self {
             discovery,
@@ -133,7 +133,7 @@ impl WaitState {
 pub(super) struct Context<'a> {
     pub(super) now: Moment,
     pub(super) id: RequestId,
-    pub(super) shared: &'a mut Shared,
+    pub(super) shared: &'a mut ConnectionState,
     pub(super) waiting: &'a mut WaitState,
     pub(super) effects: &'a mut Vec<Effect>,
 }

@@ -35,7 +35,7 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
-use self::context::{Context, Input, Shared, WaitState};
+use self::context::{ConnectionState, Context, Input, WaitState};
 use self::discovery::Discovery;
 use self::task::Task;
 use self::tokens::Tokens;
@@ -69,7 +69,7 @@ pub struct Config {
 /// A client's connection to one cluster, without sockets or a clock.
 #[derive(Debug)]
 pub struct Core {
-    shared: Shared,
+    shared: ConnectionState,
     requests: BTreeMap<RequestId, Pending>,
     /// The `wake_at` of every request that has one.
     timers: BTreeSet<(Moment, RequestId)>,
@@ -91,7 +91,11 @@ impl Core {
     pub fn new(config: Config) -> Self {
         let Config { given, cluster, own_node, client, rng } = config;
         Self {
-            shared: Shared::new(Discovery::new(given, cluster, own_node), Tokens::new(client), rng),
+            shared: ConnectionState::new(
+                Discovery::new(given, cluster, own_node),
+                Tokens::new(client),
+                rng,
+            ),
             requests: BTreeMap::new(),
             timers: BTreeSet::new(),
             awaiting_round: BTreeSet::new(),

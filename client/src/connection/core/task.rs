@@ -14,7 +14,7 @@ use quorate_protocol::rpc::kv::{
 use quorate_protocol::time::{Millis, Moment};
 
 use super::backoff::Backoff;
-use super::context::{Context, Input, Reply, Shared};
+use super::context::{ConnectionState, Context, Input, Reply};
 use super::discovery::explain_silence;
 use super::message::{Delivery, Failure, Outcome, Request, Route};
 use super::to_any_node::ToAnyNode;
@@ -306,7 +306,7 @@ impl ReadTask {
 pub(super) fn served(
     response: KvResponse,
     max_age: Option<Millis>,
-    shared: &mut Shared,
+    shared: &mut ConnectionState,
 ) -> Result<QueryResult, Error> {
     let KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }) =
         response

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::budget::{Budget, Held, PerKey};
 use super::limits::{GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, USER_IN_FLIGHT_MAX, limits};
-use super::owner::Source;
+use super::owner::SourceAddress;
 
 /// The interval at which the first waiting response of an account looks for room.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -51,7 +51,7 @@ pub struct Account {
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
-    Source(Source),
+    Source(SourceAddress),
     /// `None` is everybody while access control is off.
     Principal(Option<Name>),
 }
@@ -97,7 +97,7 @@ impl Accounts {
     pub fn of(&self, who: &Principal, address: IpAddr) -> Arc<Account> {
         if *who == Principal::Unauthenticated {
             let Account { requests, responses, running, reserve, .. } = &self.unauthenticated;
-            return self.all.get(Holder::Source(Source::of(address)), || {
+            return self.all.get(Holder::Source(SourceAddress::of(address)), || {
                 let parts = [requests, responses, running].map(|all| all.part(usize::MAX));
                 Account::new(parts, reserve.part(RESERVE_BYTES), &self.limits)
             });

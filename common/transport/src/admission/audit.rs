@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{AUDIT, Principal, Serial};
 
-use super::owner::{Owner, Source};
+use super::owner::{Owner, SourceAddress};
 use crate::sync::Mutex;
 
 /// The number of lines that may be written in a burst, and the interval between further lines.
@@ -98,7 +98,7 @@ fn line(
     (from, who): (&Origin, &Principal),
     what: &dyn Display,
 ) -> Option<(String, Option<u64>)> {
-    let owner = Owner::of(who, Source::of(from.ip()));
+    let owner = Owner::of(who, SourceAddress::of(from.ip()));
     let left_out = allowance.lock().take(owner, Instant::now())?;
     let line = what.to_string().chars().take(LINE_CHARS_MAX).collect();
     Some((line, (left_out > 0).then_some(left_out)))
@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn lines_beyond_the_allowance_are_counted_and_hide_no_other_address() {
-        let [flood, other] = [1, 2].map(|it| Owner::Source(Source::of([10, 0, 0, it].into())));
+        let [flood, other] =
+            [1, 2].map(|it| Owner::Source(SourceAddress::of([10, 0, 0, it].into())));
         let mut allowance = LogAllowance::FULL;
         let now = Instant::now();
         let written =

@@ -1,7 +1,7 @@
 //! Admission control: limits the resources that clients can make a process hold.
 //!
 //! All ports of a process use the same three mechanisms. In each, the owner that holds the most loses first. An owner
-//! is a user, or the [source address](owner::Source) of an unauthenticated client.
+//! is a user, or the [source address](owner::SourceAddress) of an unauthenticated client.
 //!
 //! | resource | mechanism | at the limit |
 //! | --- | --- | --- |

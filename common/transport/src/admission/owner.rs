@@ -6,9 +6,9 @@ use quorate_protocol::access::{Name, Principal};
 
 /// An IPv4 address, or the /64 network of an IPv6 address, because one host usually controls a whole /64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Source(IpAddr);
+pub struct SourceAddress(IpAddr);
 
-impl Source {
+impl SourceAddress {
     #[must_use]
     pub fn of(address: IpAddr) -> Self {
         // A port that listens on IPv6 reports IPv4 clients as mapped addresses, which all lie in one /64.
@@ -23,13 +23,13 @@ impl Source {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     /// The clients at one address that have no user.
-    Source(Source),
+    Source(SourceAddress),
     User(Name),
 }
 
 impl Owner {
     #[must_use]
-    pub fn of(who: &Principal, source: Source) -> Self {
+    pub fn of(who: &Principal, source: SourceAddress) -> Self {
         who.account().map_or(Self::Source(source), Self::User)
     }
 }
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_source_is_an_ipv4_address_or_an_ipv6_network() {
-        let source = |ip: &str| Source::of(ip.parse().unwrap());
+        let source = |ip: &str| SourceAddress::of(ip.parse().unwrap());
         for (one, other, is_same) in [
             ("10.0.0.1", "10.0.0.2", false),
             ("::ffff:10.0.0.1", "::ffff:10.0.0.2", false),

@@ -28,7 +28,7 @@ use quorate_protocol::access::Principal;
 use super::audit::{self, Origin};
 use super::budget::Budget;
 use super::limits::PortLimits;
-use super::owner::{Owner, Source};
+use super::owner::{Owner, SourceAddress};
 use crate::sync::Mutex;
 
 /// Growth is counted in whole steps, because each step visits all slots.
@@ -130,7 +130,7 @@ impl Table {
 
 impl State {
     fn add_handshake(&mut self, new: &Arc<Occupant>) -> Result<SlotId, Full> {
-        let owner = Owner::Source(Source::of(new.origin.ip()));
+        let owner = Owner::Source(SourceAddress::of(new.origin.ip()));
         // Handshakes may use the sockets that connections do not need.
         let spare = self.limits.sockets.saturating_sub(self.connections.len());
         while self.handshakes.len() >= self.limits.handshakes.min(spare) {
@@ -152,7 +152,12 @@ impl State {
         Ok(self.last)
     }
 
-    fn log_in(&mut self, id: SlotId, owner: Owner, source: Source) -> Result<LoginCount, Full> {
+    fn log_in(
+        &mut self,
+        id: SlotId,
+        owner: Owner,
+        source: SourceAddress,
+    ) -> Result<LoginCount, Full> {
         if let Some((known, _)) = self.connections.slots.get(&id) {
             // A connection that carries several users at once belongs to a proxy. None of them must lose it for the others.
             // One that carries them in turn, as in a pool for HTTP/1, belongs to its current user.
@@ -208,7 +213,7 @@ impl Slot {
     /// # Errors
     /// Fails if the port is full, and the owner has no idle connection to give up.
     pub fn log_in(&self, who: &Principal) -> Result<LoginCount, Full> {
-        let source = Source::of(self.occupant.origin.ip());
+        let source = SourceAddress::of(self.occupant.origin.ip());
         let mut count = LoginCount::Later;
         for (table, id) in &self.places {
             count = table.0.lock().log_in(*id, Owner::of(who, source), source)?;
@@ -219,7 +224,7 @@ impl Slot {
     /// Lets the handshakes of this connection's source evict it while it holds `unread`. Returns those handshakes.
     pub(crate) fn compete(&self, unread: &Arc<Budget>) -> Rivals {
         self.occupant.unread.get_or_init(|| Arc::clone(unread));
-        let source = Owner::Source(Source::of(self.occupant.origin.ip()));
+        let source = Owner::Source(SourceAddress::of(self.occupant.origin.ip()));
         Rivals { table: Arc::clone(&self.places[0].0), source }
     }
 

@@ -82,12 +82,12 @@ pub type Dialer<Req, Resp> = Box<
 
 /// A client for one service at one address. Clones share the connection.
 pub struct Link<Req, Resp> {
-    shared: Arc<Shared<Req, Resp>>,
+    shared: Arc<LinkInner<Req, Resp>>,
 }
 
 /// The state shared by a link's clones, its calls and its task. The task holds only a weak reference, and exits when
 /// all clones and calls are dropped.
-struct Shared<Req, Resp> {
+struct LinkInner<Req, Resp> {
     address: String,
     service: Service,
     dialer: Dialer<Req, Resp>,
@@ -199,7 +199,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         };
         let broken = Notify::new();
         let state = Mutex::new(state);
-        Self { shared: Arc::new(Shared { address, service, dialer, disk_id, broken, state }) }
+        Self { shared: Arc::new(LinkInner { address, service, dialer, disk_id, broken, state }) }
     }
 
     /// Returns the address that this link dials.
@@ -309,14 +309,14 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
     }
 }
 
-impl<Req, Resp> Shared<Req, Resp> {
+impl<Req, Resp> LinkInner<Req, Resp> {
     fn state(&self) -> MutexGuard<'_, State<Req, Resp>> {
         // No code panics while holding this lock, so the state is never left half updated.
         self.state.lock()
     }
 }
 
-impl<Req: Message, Resp: Message> Shared<Req, Resp> {
+impl<Req: Message, Resp: Message> LinkInner<Req, Resp> {
     fn enqueue(self: &Arc<Self>, call: QueuedCall<Req, Resp>) -> WaitingCall<'_, Req, Resp> {
         let mut state = self.state();
         let id = state.next_id;
@@ -369,7 +369,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
     }
 }
 
-impl<Req, Resp> Drop for Shared<Req, Resp> {
+impl<Req, Resp> Drop for LinkInner<Req, Resp> {
     /// Ends the task.
     fn drop(&mut self) {
         if let Some(waker) = self.state().waker.take() {
@@ -380,7 +380,7 @@ impl<Req, Resp> Drop for Shared<Req, Resp> {
 
 /// A call whose caller is still waiting. Dropping this value removes the call from the queue.
 struct WaitingCall<'a, Req, Resp> {
-    shared: &'a Shared<Req, Resp>,
+    shared: &'a LinkInner<Req, Resp>,
     id: u64,
 }
 
@@ -427,7 +427,7 @@ fn method_of(message: &impl Message) -> u8 {
 }
 
 /// The background task of a link. It exits when all clones of the link and all calls have been dropped.
-async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
+async fn run<Req: Message, Resp: Message>(link: Weak<LinkInner<Req, Resp>>) {
     let mut failures = 0_u32;
     while let Some(shared) = poll_fn(|cx| poll_queue(&link, cx)).await {
         let redial_ms_max = match shared.service {
@@ -452,9 +452,9 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
 
 /// Returns `Ready` when the link must dial, or `Ready(None)` when all clones of the link and all calls have been dropped.
 fn poll_queue<Req, Resp>(
-    link: &Weak<Shared<Req, Resp>>,
+    link: &Weak<LinkInner<Req, Resp>>,
     cx: &Context<'_>,
-) -> Poll<Option<Arc<Shared<Req, Resp>>>> {
+) -> Poll<Option<Arc<LinkInner<Req, Resp>>>> {
     let Some(shared) = link.upgrade() else { return Poll::Ready(None) };
     let mut state = shared.state();
     if state.queue.is_empty() && !state.is_opening {
@@ -478,7 +478,7 @@ struct DialedConnection<Req, Resp> {
 impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     /// Runs the link's calls until the connection ends, or until the peer is unresponsive while a call waits to be
     /// sent. Returns whether the peer has responded, and has sent nothing invalid.
-    async fn run(mut self, link: &Weak<Shared<Req, Resp>>) -> bool {
+    async fn run(mut self, link: &Weak<LinkInner<Req, Resp>>) -> bool {
         self.carry(link).await;
         if let Some(shared) = link.upgrade() {
             shared.state().is_usable = false;
@@ -492,7 +492,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         has_answered
     }
 
-    async fn carry(&mut self, link: &Weak<Shared<Req, Resp>>) {
+    async fn carry(&mut self, link: &Weak<LinkInner<Req, Resp>>) {
         if let Err(error) = poll_fn(|cx| self.poll(link, cx)).await {
             self.in_flight.end_all(Some(&CallError::lost(&self.address, error.to_string())));
             if self.connection.has_invalid_input {
@@ -506,7 +506,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     /// connection once no caller is waiting.
     fn poll(
         &mut self,
-        link: &Weak<Shared<Req, Resp>>,
+        link: &Weak<LinkInner<Req, Resp>>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), FrameError>> {
         let before = self.received;
@@ -564,7 +564,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     /// Writes queued requests to the output buffer while there is capacity.
     fn send_all(
         &mut self,
-        shared: &Shared<Req, Resp>,
+        shared: &LinkInner<Req, Resp>,
         cx: &mut Context<'_>,
     ) -> Result<(), FrameError> {
         self.in_flight.forget_abandoned();

@@ -22,7 +22,7 @@ use crate::admission::audit::{self, Origin};
 use crate::admission::budget::{Budget, PerKey};
 use crate::admission::dialer::Dialer;
 use crate::admission::limits::{MACHINE_CONNECTIONS_MAX, PortLimits, SHORT_BYTES_MAX, limits};
-use crate::admission::owner::Source;
+use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Full, Slot, Table};
 use crate::admission::turns::Turns;
 use crate::cluster::KnownCluster;
@@ -56,7 +56,7 @@ pub struct Listener {
 /// Decides which dialers to accept. All handshakes share one acceptor.
 struct Acceptor {
     policy: HelloPolicy,
-    turns: Arc<Turns<Source>>,
+    turns: Arc<Turns<SourceAddress>>,
     /// The number of connections from other machines.
     machines: Arc<Budget>,
     users: OnceLock<Users>,

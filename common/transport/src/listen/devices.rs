@@ -17,7 +17,7 @@ use super::certificate::{PortTls, Secured};
 use super::port::{AcceptError, Port, Visitor, prepare_accepted, refuse};
 use crate::admission::audit::Origin;
 use crate::admission::limits::PortLimits;
-use crate::admission::owner::Source;
+use crate::admission::owner::SourceAddress;
 use crate::admission::turns::Turns;
 use crate::tls::{Audience, Socket};
 
@@ -49,7 +49,7 @@ async fn secure(
     stream: TcpStream,
     device: Origin,
     tls: Option<PortTls>,
-    turns: Arc<Turns<Source>>,
+    turns: Arc<Turns<SourceAddress>>,
 ) -> Result<Secured, AcceptError> {
     prepare_accepted(&stream)?;
     let probes = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 30);
@@ -58,7 +58,7 @@ async fn secure(
         return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
     };
     let handshake =
-        turns.run_in_steps(Source::of(device.ip()), tls.accept(stream, Audience::Devices));
+        turns.run_in_steps(SourceAddress::of(device.ip()), tls.accept(stream, Audience::Devices));
     match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(secured)) => Ok(secured),
         Ok(Err((stream, why))) => Err(refuse(stream, device, why).await),

@@ -39,9 +39,9 @@ const BATCH_MAX: usize = 1_024;
 
 /// A handle to the node of this process. Clones refer to the same node.
 #[derive(Clone)]
-pub struct OwnNode(Arc<Shared>);
+pub struct OwnNode(Arc<OwnNodeInner>);
 
-struct Shared {
+struct OwnNodeInner {
     /// The address at which other processes reach the node.
     address: String,
     /// `None` until the node runs.
@@ -106,7 +106,7 @@ impl OwnNode {
     /// Creates the handle for a node that is not running yet.
     #[must_use]
     pub fn new(address: String, progress: ThreadProgress) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(OwnNodeInner {
             address,
             inbox: RwLock::default(),
             standing: watch::Sender::default(),

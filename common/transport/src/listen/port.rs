@@ -17,7 +17,7 @@ use super::certificate::{Issuer, PortTls, Secured};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::Budget;
 use crate::admission::limits::PortLimits;
-use crate::admission::owner::Source;
+use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table};
 use crate::admission::turns::Turns;
 use crate::tls::socket::certificate_of;
@@ -82,7 +82,7 @@ pub(crate) struct Port {
     pub(crate) listener: TcpListener,
     pub(crate) table: Arc<Table>,
     /// The turns of the TLS handshakes.
-    pub(crate) turns: Arc<Turns<Source>>,
+    pub(crate) turns: Arc<Turns<SourceAddress>>,
     accepted_in_turn: u32,
     /// The end of the pause after a failure. It is stored here because callers often cancel [`accept`](Self::accept).
     resume_at: Option<Instant>,
@@ -127,7 +127,7 @@ impl Port {
     /// Serves each connection in its own task, until it ends or is evicted. `secure` performs the TLS handshake.
     pub(crate) async fn serve<Securing, Serving>(
         mut self,
-        secure: impl Fn(TcpStream, Origin, Arc<Turns<Source>>) -> Securing,
+        secure: impl Fn(TcpStream, Origin, Arc<Turns<SourceAddress>>) -> Securing,
         serve: impl Fn(Socket, Arc<Visitor>) -> Serving + Send + Sync + 'static,
     ) -> Infallible
     where
@@ -196,7 +196,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     limits: PortLimits,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
-    let handshake = |stream, dialer: Origin, turns: Arc<Turns<Source>>| {
+    let handshake = |stream, dialer: Origin, turns: Arc<Turns<SourceAddress>>| {
         let tls = tls.clone();
         async move {
             prepare_accepted(&stream)?;
@@ -204,7 +204,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
                 return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
             };
             let handshake =
-                turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, audience));
+                turns.run_in_steps(SourceAddress::of(dialer.ip()), tls.accept(stream, audience));
             match in_time(dialer, handshake).await? {
                 Ok(secured) => Ok(secured),
                 Err((stream, why)) => Err(refuse(stream, dialer, why).await),
@@ -232,12 +232,12 @@ pub(crate) async fn secure(
     stream: TcpStream,
     dialer: Origin,
     tls: Option<&Tls>,
-    turns: &Turns<Source>,
+    turns: &Turns<SourceAddress>,
 ) -> Result<(Socket, Option<Principal>), AcceptError> {
     prepare_accepted(&stream)?;
     let Some(tls) = tls else { return Ok((Socket::Left(stream), Some(Principal::Unknown))) };
     let handshake =
-        turns.run_in_steps(Source::of(dialer.ip()), tls.accept(stream, Audience::Programs));
+        turns.run_in_steps(SourceAddress::of(dialer.ip()), tls.accept(stream, Audience::Programs));
     match in_time(dialer, handshake).await? {
         Ok(secured) => Ok(secured),
         Err((error, stream)) => Err(refuse(stream, dialer, tls::explain(&error)).await),

@@ -25,7 +25,7 @@ pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::PerKey;
 use crate::admission::limits::PortLimits;
-use crate::admission::owner::Source;
+use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table};
 use crate::admission::turns::Turns;
 use crate::cluster::{Credentials, KnownCluster};
@@ -143,7 +143,7 @@ impl Relay {
         let table = Arc::new(Table::new(PortLimits::new(WAITING_MAX, config.connections_max)));
         let counters = Arc::new(Counters::default());
         let ports = Ports::default();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RelayState {
             targets: Targets::new(config.credentials.clone(), config.servers, config.node),
             credentials: config.credentials,
             ports: Arc::clone(&ports),
@@ -192,17 +192,17 @@ impl Relay {
     }
 }
 
-struct Shared {
+struct RelayState {
     credentials: Credentials,
     targets: Arc<Targets>,
     ports: Ports,
     connections_max: usize,
     /// The turns for dialing each target, keyed by its address.
-    dials: PerKey<String, Turns<Source>>,
+    dials: PerKey<String, Turns<SourceAddress>>,
     counters: Arc<Counters>,
 }
 
-impl Shared {
+impl RelayState {
     async fn serve(self: Arc<Self>, client: Client) -> io::Result<()> {
         let Client { mut socket, origin, target, slot } = client;
         move_here(&mut socket)?;
@@ -292,7 +292,7 @@ impl Shared {
             timeout: DIAL_TIMEOUT,
         };
         let dialing = async {
-            let _turn = dials.take(Source::of(client.ip())).await;
+            let _turn = dials.take(SourceAddress::of(client.ip())).await;
             dial::open(dial, Leg::WithRequest(&request)).await
         };
         let shorten = |why: String| why.chars().take(REASON_CHARS_MAX).collect();

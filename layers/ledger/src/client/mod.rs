@@ -39,11 +39,11 @@ const LATE_REPLY: Duration = Duration::from_secs(10);
 /// reads an older state.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ClientInner {
     session: Mutex<LedgerSession>,
     links: Links,
     started: Instant,
@@ -101,7 +101,7 @@ impl Ledger {
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
         let links = Links::new(*file.id(), identity.clone().unwrap_or_else(SecretKey::generate));
         let session = Mutex::new(LedgerSession::new(file, identity));
-        Self { shared: Arc::new(Shared { session, links, started: Instant::now() }) }
+        Self { shared: Arc::new(ClientInner { session, links, started: Instant::now() }) }
     }
 
     /// Returns the newest ledger file that `f + 1` machines have confirmed.

@@ -2,10 +2,10 @@
 
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 
-use super::Machine;
+use super::LedgerMachine;
 use crate::format::{Ask, Denial, PAGE_BYTES, PublicKey, Query};
 
-impl Machine {
+impl LedgerMachine {
     /// Returns the reason why a caller may not ask this. `caller` is `None` for a key that the ledger does not know.
     #[must_use]
     pub fn denial(&self, caller: Option<&PublicKey>, ask: &Ask) -> Option<Denial> {

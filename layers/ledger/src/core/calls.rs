@@ -1,6 +1,6 @@
 //! Handles the calls of clients.
 
-use super::Machine;
+use super::LedgerMachine;
 use super::event::{CallId, Effect};
 use crate::format::{
     Ask, Block, Decided, Executed, Hash, Height, Query, Refusal, Reply, Request, Signature,
@@ -11,7 +11,7 @@ use crate::state::Eligibility;
 /// The number of round timeouts without a new block after which the status reports a stall.
 const STALL_TIMEOUTS: u64 = 8;
 
-impl Machine {
+impl LedgerMachine {
     pub(super) fn answer(&mut self, call: CallId, ask: Ask) {
         let reply = match ask {
             Ask::Submit { file, .. } | Ask::Query { file, .. }

@@ -66,7 +66,7 @@ pub struct Recovered {
 }
 
 #[derive(Debug)]
-pub struct Machine {
+pub struct LedgerMachine {
     config: Config,
     state: State,
     /// The rounds of the current height. `None` if this machine is not in the ledger file, has not yet reached the height
@@ -97,7 +97,7 @@ pub struct Machine {
     effects: Vec<Effect>,
 }
 
-impl Machine {
+impl LedgerMachine {
     #[must_use]
     pub fn new(now: Moment, config: Config, recovered: Recovered) -> Self {
         let Recovered { state, mut log, voted, evidence } = recovered;

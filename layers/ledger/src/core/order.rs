@@ -2,7 +2,7 @@
 
 use quorate_protocol::time::Millis;
 
-use super::Machine;
+use super::LedgerMachine;
 use super::event::{Effect, Voted};
 use super::voting::{Input, Output, Timer, Voting};
 use crate::format::{
@@ -12,7 +12,7 @@ use crate::format::{
 /// Votes and proposals are sent again once a height has taken this long.
 const RESEND_AFTER: Millis = Millis(100);
 
-impl Machine {
+impl LedgerMachine {
     pub(super) fn receive(&mut self, from: &PublicKey, message: Message) {
         let height = self.state.next_height();
         match message.gossip {

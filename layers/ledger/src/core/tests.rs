@@ -22,7 +22,7 @@ use quorate_protocol::command::{Txn, TxnResult};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted};
+use super::{CallId, Config, Effect, Event, Input, LedgerMachine, ROUND_TIMEOUT, Recovered, Voted};
 use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, AdminAction, Administrators, Ask, Block, Body, Certificate, Decided, Found, Gossip,
@@ -74,7 +74,7 @@ fn certify(file: &LedgerFile, block: Block, keys: &[u8]) -> Decided {
 
 #[derive(Default)]
 struct Host {
-    machine: Option<Machine>,
+    machine: Option<LedgerMachine>,
     liar: Option<Liar>,
     blocks: Vec<Decided>,
     log: Vec<(Height, Input)>,
@@ -205,7 +205,7 @@ impl Stage {
         let config = Config { key: key(number), file, round_timeout: ROUND_TIMEOUT };
         let recovered =
             Recovered { state, log: host.log.clone(), voted: host.voted, evidence: Vec::new() };
-        host.machine = Some(Machine::new(self.now, config, recovered));
+        host.machine = Some(LedgerMachine::new(self.now, config, recovered));
     }
 
     fn say(&mut self, number: Option<u8>, line: String) {

@@ -9,7 +9,7 @@ use quorate_protocol::command::{Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::Machine;
+use super::LedgerMachine;
 use super::event::CallId;
 use crate::format::{Found, Reply, WatchQuery};
 
@@ -28,7 +28,7 @@ pub(super) struct Watcher {
 
 pub(super) type Watchers = VecDeque<Watcher>;
 
-impl Machine {
+impl LedgerMachine {
     /// Returns the next changes, or `None` if the watch now waits for them.
     pub(super) fn watch(&mut self, call: CallId, query: WatchQuery) -> Option<Found> {
         let revision = self.state.store().revision();

@@ -39,8 +39,8 @@ pub(super) enum Queue {
 
 /// The connection that an item has arrived on. The addresses in a queue take turns, and so do the connections of each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Source {
-    pub(super) address: Option<owner::Source>,
+pub(super) struct InboundConnection {
+    pub(super) address: Option<owner::SourceAddress>,
     pub(super) connection: u64,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Inbox<T> {
 #[derive(Debug)]
 struct Inner<T> {
     /// The non-empty queues.
-    queues: BTreeMap<Queue, Turns<Option<owner::Source>, Connections<T>>>,
+    queues: BTreeMap<Queue, Turns<Option<owner::SourceAddress>, Connections<T>>>,
     /// For each queue, the time at which its charged work is paid off.
     paid_at: BTreeMap<Queue, Instant>,
     is_closed: bool,
@@ -96,7 +96,7 @@ impl<T> Inbox<T> {
         self.inner.lock()
     }
 
-    pub(super) fn push(&self, queue: Queue, source: Source, item: T) {
+    pub(super) fn push(&self, queue: Queue, source: InboundConnection, item: T) {
         let mut inner = self.lock();
         let connections = group(inner.queues.entry(queue).or_default(), source.address);
         group(connections, source.connection).push_back(item);
@@ -105,7 +105,7 @@ impl<T> Inbox<T> {
     }
 
     /// Drops the items of a connection that has ended. The transport no longer counts them against any limit.
-    pub(super) fn forget(&self, source: Source) {
+    pub(super) fn forget(&self, source: InboundConnection) {
         self.lock().queues.retain(|_, addresses| {
             addresses.retain_mut(|(_, connections)| {
                 connections.retain(|(connection, _)| *connection != source.connection);
@@ -215,11 +215,13 @@ mod tests {
         let inbox = Inbox::new();
         let queue = Queue::Unauthenticated;
         for (address, connection) in [(1, 1), (1, 1), (1, 2), (1, 4), (2, 3)] {
-            let source =
-                Source { address: Some(owner::Source::of([10, 0, 0, address].into())), connection };
+            let source = InboundConnection {
+                address: Some(owner::SourceAddress::of([10, 0, 0, address].into())),
+                connection,
+            };
             inbox.push(queue, source, connection);
         }
-        inbox.forget(Source { address: None, connection: 4 });
+        inbox.forget(InboundConnection { address: None, connection: 4 });
         assert_eq!([(); 3].map(|()| inbox.pop(queue)), [1, 3, 2].map(Some));
         inbox.charge(queue, Duration::from_secs(100));
         assert_eq!((inbox.pop(queue), inbox.wait(Instant::now())), (None, Some(Vec::new())));

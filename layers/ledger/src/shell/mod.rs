@@ -35,8 +35,8 @@ use crate::lies::{Liar, Lie};
 use crate::links::{ASK_BYTES_MAX, LedgerRequest, Links, known};
 use crate::pinned;
 use disk::Disk;
-use inbox::{Inbox, Queue, Source};
-use runner::{Arrival, Runner, Shared, WaitingCall};
+use inbox::{InboundConnection, Inbox, Queue};
+use runner::{Arrival, Runner, RunnerState, WaitingCall};
 
 /// The time that is charged to another machine if its connection fails, as it does after an invalid frame.
 const FAILED_CONNECTION_COST: Duration = Duration::from_millis(10);
@@ -46,15 +46,18 @@ const FAILED_CONNECTION_COST: Duration = Duration::from_millis(10);
 pub struct Server {
     disk: Disk,
     config: Config,
-    shared: Arc<Shared>,
+    shared: Arc<RunnerState>,
 }
 
 impl Server {
     pub fn open(dir: &Path, file: LedgerFile, round_timeout: Millis) -> Result<Self, DiskError> {
         let (disk, key) = Disk::open(dir, &file)?;
         let file = disk.newest_file(file);
-        let shared =
-            Shared { inbox: Inbox::new(), keys: Default::default(), report: Default::default() };
+        let shared = RunnerState {
+            inbox: Inbox::new(),
+            keys: Default::default(),
+            report: Default::default(),
+        };
         Ok(Self { disk, config: Config { key, file, round_timeout }, shared: Arc::new(shared) })
     }
 
@@ -131,7 +134,7 @@ impl Server {
 /// keys share one principal, because anybody can generate new keys.
 ///
 /// The user's name holds the first half of the key, and its serial the second: see [`key_of`].
-fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
+fn principal(shared: &RunnerState, key: &[u8; 32]) -> Principal {
     let key = PublicKey(*key);
     if shared.queue_of(Some(&key)) == Queue::Unauthenticated {
         return Principal::Unauthenticated;
@@ -148,9 +151,12 @@ fn key_of(principal: &Principal) -> Option<PublicKey> {
     [first, second].concat().try_into().ok().map(PublicKey)
 }
 
-async fn serve(accepted: Accepted, connection: u64, shared: Arc<Shared>) {
+async fn serve(accepted: Accepted, connection: u64, shared: Arc<RunnerState>) {
     let key = key_of(accepted.peer());
-    let source = Source { address: Some(owner::Source::of(accepted.origin().ip())), connection };
+    let source = InboundConnection {
+        address: Some(owner::SourceAddress::of(accepted.origin().ip())),
+        connection,
+    };
     let machine = Some(shared.queue_of(key.as_ref())).filter(|it| matches!(it, Queue::Machine(_)));
     // A machine must not escape its time budget by reconnecting.
     while let Some(end) = machine.and_then(|queue| shared.inbox.rests_until(queue)) {
@@ -197,7 +203,7 @@ mod tests {
         let unknown = PublicKey(std::array::from_fn(|at| if at < 16 { 7 } else { 9 }));
         let keys = [(machine, Queue::Machine(machine)), (writer, Queue::Writer(writer))];
         let keys = parking_lot::RwLock::new(keys.into());
-        let shared = Shared { inbox: Inbox::new(), keys, report: Default::default() };
+        let shared = RunnerState { inbox: Inbox::new(), keys, report: Default::default() };
         let queue = |key: PublicKey| shared.queue_of(key_of(&principal(&shared, &key.0)).as_ref());
         assert_eq!(queue(machine), Queue::Machine(machine));
         assert_eq!(queue(writer), Queue::Writer(writer));

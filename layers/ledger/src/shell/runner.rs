@@ -17,8 +17,8 @@ use tokio::sync::Semaphore;
 use tracing::{debug, error, info, warn};
 
 use super::disk::Disk;
-use super::inbox::{Handled, Inbox, Queue, Source};
-use crate::core::{CallId, Config, Effect, Event, Machine};
+use super::inbox::{Handled, InboundConnection, Inbox, Queue};
+use crate::core::{CallId, Config, Effect, Event, LedgerMachine};
 use crate::format::{Ask, Decided, LedgerFile, Member, Message, PublicKey, Reply, Status};
 use crate::lies::Liar;
 use crate::links::{LedgerResponse, Links};
@@ -63,14 +63,14 @@ pub(super) struct WaitingCall {
 
 /// The state shared between the network thread and the machine's thread.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct RunnerState {
     pub(super) inbox: Inbox<Arrival>,
     /// The keys of machines and writers.
     pub(super) keys: RwLock<BTreeMap<PublicKey, Queue>>,
     pub(super) report: Mutex<Report>,
 }
 
-impl Shared {
+impl RunnerState {
     pub(super) fn queue_of(&self, key: Option<&PublicKey>) -> Queue {
         key.and_then(|key| self.keys.read().get(key).copied()).unwrap_or(Queue::Unauthenticated)
     }
@@ -89,7 +89,7 @@ pub struct Report {
 
 #[derive(Debug)]
 pub(super) struct Runner {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<RunnerState>,
     pub(super) config: Config,
     pub(super) disk: Disk,
     pub(super) liar: Option<Liar>,
@@ -118,7 +118,7 @@ impl Runner {
         let mut diverged_at = None;
         loop {
             let recovered = self.disk.recover(&self.config.file)?;
-            let mut machine = Machine::new(self.now(), self.config.clone(), recovered);
+            let mut machine = LedgerMachine::new(self.now(), self.config.clone(), recovered);
             info!(height = %machine.state().tip().height, "finished replaying the blocks");
             let end = self.serve(&mut machine)?;
             if end == LoopExit::Stopped {
@@ -151,7 +151,7 @@ impl Runner {
         update(&mut self.shared.report.lock());
     }
 
-    fn serve(&mut self, machine: &mut Machine) -> io::Result<LoopExit> {
+    fn serve(&mut self, machine: &mut LedgerMachine) -> io::Result<LoopExit> {
         let shared = Arc::clone(&self.shared);
         let mut status_at = Instant::now();
         let mut file_number = 0;
@@ -223,7 +223,11 @@ impl Runner {
         }
     }
 
-    fn take(&mut self, machine: &mut Machine, arrival: Arrival) -> io::Result<Option<LoopExit>> {
+    fn take(
+        &mut self,
+        machine: &mut LedgerMachine,
+        arrival: Arrival,
+    ) -> io::Result<Option<LoopExit>> {
         let event = match arrival {
             Arrival::Message(from, message, responder) => {
                 responder.send(LedgerResponse::Ask(Reply::Heard));
@@ -260,7 +264,7 @@ impl Runner {
 
     fn carry_out(
         &mut self,
-        machine: &Machine,
+        machine: &LedgerMachine,
         mut effects: Vec<Effect>,
     ) -> io::Result<Option<LoopExit>> {
         if let Some(liar) = &mut self.liar {
@@ -307,7 +311,7 @@ impl Runner {
         }
     }
 
-    fn publish_keys(&self, machine: &Machine) {
+    fn publish_keys(&self, machine: &LedgerMachine) {
         let administrators = &machine.newest_file().administrators().keys;
         let writers = machine.state().writers().keys().chain(administrators);
         let writers = writers.map(|key| (*key, Queue::Writer(*key)));
@@ -315,7 +319,7 @@ impl Runner {
         *self.shared.keys.write() = writers.chain(machines).collect();
     }
 
-    fn send(&mut self, machine: &Machine, to: PublicKey, message: Message) {
+    fn send(&mut self, machine: &LedgerMachine, to: PublicKey, message: Message) {
         let sends = self.sends.entry(to).or_insert_with(|| Arc::new(Semaphore::new(SENDS_MAX)));
         let Ok(permit) = Arc::clone(sends).try_acquire_owned() else { return };
         let Some(member) = members(machine).find(|it| it.key == to) else { return };
@@ -327,7 +331,7 @@ impl Runner {
         });
     }
 
-    fn fetch(&self, machine: &Machine, from: PublicKey, ask: Ask) {
+    fn fetch(&self, machine: &LedgerMachine, from: PublicKey, ask: Ask) {
         let Some(member) = members(machine).find(|it| it.key == from) else { return };
         let call = self.links.call(member, ask, CALL_TIMEOUT);
         let shared = Arc::clone(&self.shared);
@@ -336,13 +340,13 @@ impl Runner {
                 if let Ok(Reply::Blocks(blocks)) = call.await { blocks } else { Vec::new() };
             shared.inbox.push(
                 Queue::Machine(from),
-                Source::default(),
+                InboundConnection::default(),
                 Arrival::Fetched(from, blocks),
             );
         }));
     }
 }
 
-fn members(machine: &Machine) -> impl Iterator<Item = &Member> {
+fn members(machine: &LedgerMachine) -> impl Iterator<Item = &Member> {
     machine.newest_file().members().map(|(_, it)| it)
 }

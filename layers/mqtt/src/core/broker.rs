@@ -23,7 +23,7 @@ use super::mirror::{Mirror, Update};
 use super::readers::Readers;
 use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
-use super::shared::{Shared, before};
+use super::shared::{BrokerState, before};
 use super::shedder::Shedder;
 use super::work::{ITEM_NS, LOOKUP_NS, Work};
 
@@ -41,7 +41,7 @@ const INBOX_TURNS: u64 = 5;
 /// The state of a gateway for the lifetime of one lease and one feed.
 #[derive(Debug)]
 pub struct Broker {
-    shared: Shared,
+    shared: BrokerState,
     router: Router,
     connections: BTreeMap<ConnectionId, Entry>,
     /// For each session on this gateway, its current connection and the connection that waits to replace it.
@@ -71,7 +71,7 @@ impl Broker {
         limits: Limits,
         counts: Counts,
     ) -> Self {
-        let shared = Shared {
+        let shared = BrokerState {
             node,
             lease,
             clock: Clock::default(),
@@ -220,7 +220,7 @@ impl Broker {
     }
 
     /// Calls `take` on a connection and wakes the connection, if it still exists.
-    fn with(&mut self, id: ConnectionId, take: impl FnOnce(&mut Connection, &mut Shared)) {
+    fn with(&mut self, id: ConnectionId, take: impl FnOnce(&mut Connection, &mut BrokerState)) {
         if let Some(entry) = self.connections.get_mut(&id) {
             take(&mut entry.connection, &mut self.shared);
             self.shared.accounts.add_task(entry.connection.account(), Task::Advance(id));

@@ -24,7 +24,7 @@ use super::message::Message;
 use super::mirror::Mirror;
 use super::readers::Verdict;
 use super::records::SessionId;
-use super::shared::Shared;
+use super::shared::BrokerState;
 use super::topic;
 use super::work::{ITEM_NS, LOOKUP_NS};
 
@@ -120,7 +120,7 @@ struct Need {
 impl Eviction {
     /// Begins an eviction. If the log is too large, the eviction frees somewhat more than necessary, so that the log
     /// does not reach its limit again immediately.
-    pub(crate) fn new(shared: &Shared) -> Self {
+    pub(crate) fn new(shared: &BrokerState) -> Self {
         let limits = shared.limits;
         let newest = shared.mirror.log.last();
         let is_too_large = shared.mirror.log_size().1 > limits.log_bytes_max;
@@ -155,7 +155,7 @@ impl Eviction {
     }
 
     /// Runs for one turn.
-    pub(crate) fn advance(&mut self, shared: &mut Shared) {
+    pub(crate) fn advance(&mut self, shared: &mut BrokerState) {
         while !self.is_done() {
             shared.work.spend(2 * LOOKUP_NS);
             self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
@@ -173,7 +173,7 @@ impl Eviction {
         }
     }
 
-    fn find_age(&mut self, before: u64, shared: &Shared) -> Stage {
+    fn find_age(&mut self, before: u64, shared: &BrokerState) -> Stage {
         let Some((number, message)) = shared.mirror.log.before(before) else { return Stage::Rank };
         let name = &*message.content.topic;
         let level = name.split_once('/').map_or(name, |(level, _)| level);
@@ -183,7 +183,7 @@ impl Eviction {
         Stage::FindAges(number)
     }
 
-    fn rank(&mut self, shared: &mut Shared) -> Stage {
+    fn rank(&mut self, shared: &mut BrokerState) -> Stage {
         let Some((age, number)) = self.unranked.pop() else { return Stage::ChooseDeepest };
         let Some(message) = shared.mirror.log.get(number).cloned() else { return Stage::Rank };
         let mut owners = Vec::new();
@@ -220,7 +220,7 @@ impl Eviction {
         Stage::ChooseDeepest
     }
 
-    fn choose_old(&mut self, after: u64, shared: &Shared) -> Stage {
+    fn choose_old(&mut self, after: u64, shared: &BrokerState) -> Stage {
         match shared.mirror.log.after(after) {
             Some((number, message)) if message.time <= self.too_old && number <= self.newest => {
                 self.outcome.messages.insert(number, false);
@@ -230,7 +230,7 @@ impl Eviction {
         }
     }
 
-    fn find_owners(&mut self, after: u64, shared: &mut Shared) -> Stage {
+    fn find_owners(&mut self, after: u64, shared: &mut BrokerState) -> Stage {
         let Some((&number, _)) = self.outcome.messages.range(after + 1..).next() else {
             return Stage::FindSessions(None);
         };
@@ -247,7 +247,7 @@ impl Eviction {
         Stage::FindOwners(number)
     }
 
-    fn find_sessions(&mut self, after: Option<&SessionId>, shared: &Shared) -> Stage {
+    fn find_sessions(&mut self, after: Option<&SessionId>, shared: &BrokerState) -> Stage {
         let mirror = &shared.mirror;
         let Some((filter, summary)) = self.filters.first_key_value() else { return Stage::Done };
         let has_loss = after.is_some() || summary.needs.values().any(|need| need.lost.is_some());
@@ -273,7 +273,7 @@ impl Eviction {
         &mut self,
         number: u64,
         message: &Message,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
         mut visit: impl FnMut(usize, &mut Need),
     ) -> Option<()> {
         let name = &message.content.topic;
@@ -306,7 +306,7 @@ impl Eviction {
     }
 
     /// Completes the summary of a filter's sessions. Returns `None` if the turn ends first.
-    fn summarise(&mut self, filter: &Arc<str>, shared: &Shared) -> Option<()> {
+    fn summarise(&mut self, filter: &Arc<str>, shared: &BrokerState) -> Option<()> {
         let mirror = &shared.mirror;
         loop {
             let summary = self.filters.entry(filter.clone()).or_default();

@@ -18,7 +18,7 @@ use super::io::{Failure, Reply, Request, Requester};
 use super::message::Place;
 use super::mirror::{Mirror, MqttSession, Update};
 use super::records::{self, End, Head, Lost, SessionId, SessionPart, SessionRecord};
-use super::shared::Shared;
+use super::shared::BrokerState;
 use super::sweeper::Sweeper;
 use super::work::{ITEM_NS, TurnQueue};
 
@@ -52,7 +52,7 @@ const PASS_OVER_AFTER: Millis = Millis(250);
 /// The maximum number of transactions in flight for wills and expired sessions.
 const OFFLINE_CALLS_MAX: usize = 128;
 
-/// The maximum [weight](Shared::weight_of) of the wills that have been published but not routed yet.
+/// The maximum [weight](BrokerState::weight_of) of the wills that have been published but not routed yet.
 const WILL_WEIGHT_MAX: usize = 256 << 10;
 
 /// The maximum number of subscriptions that the removal of a session deletes one by one. A larger session is deleted as
@@ -101,7 +101,7 @@ impl Router {
     }
 
     /// Handles an update of the mirror.
-    pub(crate) fn note(&mut self, update: &Update, shared: &Shared) {
+    pub(crate) fn note(&mut self, update: &Update, shared: &BrokerState) {
         let Some(elected) = &mut self.elected else { return };
         let mirror = &shared.mirror;
         match update {
@@ -119,7 +119,7 @@ impl Router {
     }
 
     /// Performs the work that is due, for a few turns.
-    pub(crate) fn advance(&mut self, shared: &mut Shared) {
+    pub(crate) fn advance(&mut self, shared: &mut BrokerState) {
         let mirror = &shared.mirror;
         if mirror.router() != Some(shared.lease) || !mirror.has_caught_up() {
             self.elected = None;
@@ -153,7 +153,7 @@ impl Router {
     }
 
     /// Starts the transactions for the offline sessions that are due.
-    fn settle_due(&mut self, shared: &mut Shared) {
+    fn settle_due(&mut self, shared: &mut BrokerState) {
         let now = shared.clock.time;
         let is_routed = |(at, _): &mut (Revision, usize)| shared.mirror.is_routed_through(*at);
         while let Some((_, weight)) = self.unrouted_wills.pop_front_if(is_routed) {
@@ -185,7 +185,7 @@ impl Router {
     }
 
     /// Returns the time at which the router next has work, unless an input arrives first.
-    pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
+    pub(crate) fn next_timer(&self, shared: &BrokerState) -> Option<Moment> {
         let elected = self.elected.as_ref()?;
         let mirror = &shared.mirror;
         let clock = shared.clock;
@@ -227,7 +227,7 @@ impl Router {
     }
 
     /// The next transaction for the log, if one is needed.
-    fn route(&mut self, shared: &Shared) -> Option<Txn> {
+    fn route(&mut self, shared: &BrokerState) -> Option<Txn> {
         let must_move = self.idle_move_at(&shared.mirror).is_some_and(|at| at <= shared.clock.now);
         let elected = self.elected.as_mut()?;
         let mut head = shared.mirror.head().copied().unwrap_or_default();
@@ -250,7 +250,7 @@ impl Router {
 
     /// Publishes the will of an offline session, removes the session if it has expired, or records when it went
     /// offline.
-    fn settle(&mut self, id: SessionId, shared: &mut Shared, with_will: WithWill) {
+    fn settle(&mut self, id: SessionId, shared: &mut BrokerState, with_will: WithWill) {
         let offline = shared.mirror.session(&id).filter(|session| session.online.is_none());
         let Some((session, stored)) = offline.and_then(|it| Some((it, it.stored.as_ref()?))) else {
             return;
@@ -309,7 +309,7 @@ impl Router {
         &mut self,
         (id, revision, will_weight): (SessionId, Revision, usize),
         outcome: Result<Reply, Failure>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         self.offline_calls -= 1;
         self.removing.take_if(|it| *it == id);
@@ -351,7 +351,7 @@ enum WithWill {
 }
 
 impl ElectedState {
-    fn schedule_old_sessions(&mut self, shared: &Shared) {
+    fn schedule_old_sessions(&mut self, shared: &BrokerState) {
         shared.work.begin_turn(TURN_LENGTH);
         while let Some(id) = self.unscheduled.take() {
             self.agenda.schedule(&id, due_at(&shared.mirror, &id));
@@ -364,7 +364,7 @@ impl ElectedState {
     }
 
     /// Gives one turn each to the sweeper and the eviction, if they have work.
-    fn find_deletions(&mut self, shared: &mut Shared) {
+    fn find_deletions(&mut self, shared: &mut BrokerState) {
         let clock = shared.clock;
         if self.sweep_at <= clock.now && self.sweeper.has_work(&shared.mirror) {
             shared.work.begin_turn(TURN_LENGTH);
@@ -424,7 +424,7 @@ fn due_at(mirror: &Mirror, id: &SessionId) -> Option<Timestamp> {
 }
 
 /// Returns the transaction that makes this gateway the router, unless another gateway commits first.
-fn campaign(shared: &Shared) -> Txn {
+fn campaign(shared: &BrokerState) -> Txn {
     let mirror = &shared.mirror;
     let first = Head {
         routed: Place::end_of(mirror.revision()),
@@ -445,7 +445,7 @@ fn campaign(shared: &Shared) -> Txn {
 
 /// Completes a transaction by adding operations that replace the head and advance the cursor. The transaction is
 /// conditional on the head still matching the mirror.
-fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Txn {
+fn with_head(shared: &BrokerState, head: &Head, mut operations: Vec<Operation>) -> Txn {
     let old = shared.mirror.head().unwrap_or(head);
     assert!(head.last >= old.last, "no number of the log is used twice");
     operations.push(records::put(records::head_key(), head));
@@ -462,7 +462,7 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
 }
 
 /// Copies the next messages into the log.
-fn append(head: &mut Head, operations: &mut Vec<Operation>, shared: &Shared) {
+fn append(head: &mut Head, operations: &mut Vec<Operation>, shared: &BrokerState) {
     let mut bytes = 0;
     for (at, message) in shared.mirror.unrouted().iter().enumerate() {
         bytes += message.content.bytes();
@@ -522,13 +522,13 @@ fn delete_logged(mirror: &Mirror, numbers: &[u64], operations: &mut Vec<Operatio
     count
 }
 
-fn is_too_large(shared: &Shared) -> bool {
+fn is_too_large(shared: &BrokerState) -> bool {
     shared.mirror.log_size().1 > shared.limits.log_bytes_max
 }
 
 /// Returns the time at which the oldest logged message must be deleted. The time includes some slack, so that many
 /// messages are deleted together.
-fn too_old_at(shared: &Shared) -> Option<Timestamp> {
+fn too_old_at(shared: &BrokerState) -> Option<Timestamp> {
     let oldest = shared.mirror.oldest_logged_at()?;
     let keep = shared.limits.log_keep.0;
     Some(Timestamp(oldest.0.saturating_add(keep + keep / 16)))

@@ -25,7 +25,7 @@ const INBOX_WAIT_MAX: Millis = Millis(1_000);
 const NS_PER_WEIGHT: u64 = 25;
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct BrokerState {
     /// The machine of this gateway.
     pub(crate) node: NodeId,
     pub(crate) lease: LeaseId,
@@ -45,7 +45,7 @@ pub(crate) struct Shared {
     pub(crate) effects: Vec<Effect>,
 }
 
-impl Shared {
+impl BrokerState {
     pub(crate) fn call(&mut self, caller: Requester, request: Request) {
         self.effects.push(Effect::Call(Call { caller, request }));
     }

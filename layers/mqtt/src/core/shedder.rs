@@ -13,7 +13,7 @@ use super::account::{AccountId, Task};
 use super::connection::Entry;
 use super::counts::Dropped;
 use super::io::ConnectionId;
-use super::shared::Shared;
+use super::shared::BrokerState;
 use super::work::LOOKUP_NS;
 
 /// The minimum interval between two rounds. The shell frees unwritten output only after a step.
@@ -29,7 +29,7 @@ pub(crate) struct Shedder {
 }
 
 impl Shedder {
-    pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
+    pub(crate) fn next_timer(&self, shared: &BrokerState) -> Option<Moment> {
         (shared.mirror.queued_bytes() > shared.limits.queued_bytes_max).then_some(self.next_at)
     }
 
@@ -37,7 +37,7 @@ impl Shedder {
     pub(super) fn advance(
         &mut self,
         connections: &mut BTreeMap<ConnectionId, Entry>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         let now = shared.clock.now;
         if self.next_timer(shared).is_none_or(|at| at > now) {
@@ -90,7 +90,7 @@ impl Shedder {
 fn shed_inbox(
     id: &AccountId,
     connections: &mut BTreeMap<ConnectionId, Entry>,
-    shared: &mut Shared,
+    shared: &mut BrokerState,
 ) {
     let mut dropped = 0;
     let mut affects_qos = false;

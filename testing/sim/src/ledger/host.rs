@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_ledger::core::{
-    CallId, Config, Effect, Input, Machine, ROUND_TIMEOUT, Recovered, Voted,
+    CallId, Config, Effect, Input, LedgerMachine, ROUND_TIMEOUT, Recovered, Voted,
 };
 use quorate_ledger::format::{Decided, Evidence, Height, LedgerFile, PublicKey, SecretKey};
 use quorate_ledger::lies::Liar;
@@ -46,7 +46,7 @@ pub(super) struct Host {
     pub(super) key: SecretKey,
     pub(super) conduct: Conduct,
     /// The running machine, or `None` while the host is down.
-    pub(super) machine: Option<Machine>,
+    pub(super) machine: Option<LedgerMachine>,
     pub(super) liar: Option<Liar>,
     /// The host's side of a partition. Only hosts and clients on the same side can reach it.
     pub(super) side: u8,
@@ -96,7 +96,7 @@ impl Host {
             Recovered { state, log: log.clone(), voted: *voted, evidence: evidence.clone() };
         let config =
             Config { key: self.key.clone(), file: self.file.clone(), round_timeout: ROUND_TIMEOUT };
-        self.machine = Some(Machine::new(now, config, recovered));
+        self.machine = Some(LedgerMachine::new(now, config, recovered));
     }
 
     /// Stops the process. Only the given percentage of the unsynced log survives, which simulates a power cut.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ledger::caller::{Call, CallError, CallResult, Task};
-use quorate_ledger::core::{CallId, Effect, Event, Machine};
+use quorate_ledger::core::{CallId, Effect, Event, LedgerMachine};
 use quorate_ledger::format::{
     Ask, Found, Gossip, Message, Outcome, PublicKey, Reply, Seat, VoteKind,
 };
@@ -324,7 +324,7 @@ impl World {
                 });
                 if self.rng.percent(3) {
                     self.hosts[at].disk.checkpoint =
-                        self.hosts[at].machine.as_mut().map(Machine::save);
+                        self.hosts[at].machine.as_mut().map(LedgerMachine::save);
                 }
             }
             Effect::Accuse(_) => self.figures.count("evidence"),

@@ -8,7 +8,7 @@ use quorate_protocol::command::Range;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::rpc::recovery::{Disk, Founding, MachineSurvey, Retired};
 use quorate_server::member::record::Record;
-use quorate_server::recovery::{Choice, Findings, Obstacle, Source, founding};
+use quorate_server::recovery::{Choice, Findings, Obstacle, RecoverySource, founding};
 use quorate_store::Store;
 
 use super::{Due, World};
@@ -162,7 +162,7 @@ impl World {
 
     fn add_source(&self, run: &mut Run, live: Option<DiskId>, data: Data) -> usize {
         let settings = Some(self.first_settings[&data.summary.end.cluster].clone());
-        run.findings.sources.push(Source {
+        run.findings.sources.push(RecoverySource {
             saved_at: None,
             name: String::new(),
             live,

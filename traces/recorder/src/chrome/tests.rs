@@ -126,7 +126,7 @@ fn a_full_file_is_followed_by_the_next() {
 #[test]
 fn a_full_disk_ends_the_trace_and_not_the_process() {
     let full = File::options().write(true).open("/dev/full").unwrap();
-    let shared = Arc::new(Shared::new(PathBuf::new()));
+    let shared = Arc::new(ChromeState::new(PathBuf::new()));
     let mut writer = SpanFile::new(Output::File(full), &SpanHeader::default(), &shared);
     writer.write_all(b"[\n{\"lost\":1}").unwrap();
     assert!(shared.failed.load(Ordering::Relaxed));

@@ -91,9 +91,9 @@ impl Default for Options {
 /// Dropping the last clone, or calling [`Recorder::stop`], writes the buffered events and the event `stop`. A log
 /// without `stop` may be missing its last events.
 #[derive(Clone)]
-pub struct Recorder(Arc<Shared>);
+pub struct Recorder(Arc<RecorderInner>);
 
-struct Shared {
+struct RecorderInner {
     host: Host,
     level: Level,
     time: Time,
@@ -175,7 +175,7 @@ impl Recorder {
         options: Options,
         time: Time,
     ) -> Self {
-        let recorder = Self(Arc::new(Shared {
+        let recorder = Self(Arc::new(RecorderInner {
             host: host.clone(),
             level: options.level,
             time,
@@ -278,7 +278,7 @@ impl Recorder {
     }
 }
 
-impl Shared {
+impl RecorderInner {
     fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Relaxed)
     }
@@ -444,7 +444,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for RecorderInner {
     fn drop(&mut self) {
         self.stop();
     }

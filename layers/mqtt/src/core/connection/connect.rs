@@ -20,7 +20,7 @@ use crate::core::io::{Effect, Failure, Hello, PACKET_BYTES_MAX, Request, Request
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::mirror::MqttSession;
 use crate::core::records::{self, End, Online, Progress, SessionPart, SessionRecord, Will};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::topic;
 use crate::core::usage::Usage;
 use crate::core::work::ITEM_NS;
@@ -171,7 +171,7 @@ fn growth(
 impl Connection {
     /// Takes over the session from its previous connection, on any gateway. Waits instead if the mirror has not reached
     /// revision `after`.
-    pub(super) fn connect(&mut self, after: Revision, shared: &mut Shared) {
+    pub(super) fn connect(&mut self, after: Revision, shared: &mut BrokerState) {
         shared.work.spend(10 * ITEM_NS);
         let mirror = &shared.mirror;
         let id = &self.link.session;
@@ -242,7 +242,7 @@ impl Connection {
     }
 
     /// Checks whether the user's totals may grow by `growth`.
-    pub(super) fn room_for(&self, growth: Usage, shared: &mut Shared) -> Room {
+    pub(super) fn room_for(&self, growth: Usage, shared: &mut BrokerState) -> Room {
         let account = shared.accounts.of(&self.link.account);
         account.settle(shared.mirror.revision());
         let totals = shared.mirror.totals_of(&self.link.session);
@@ -285,7 +285,7 @@ impl Connection {
         is_resumed: bool,
         old_will: Option<Revision>,
         outcome: &Result<(Revision, bool), Failure>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         let has_old_will = old_will.is_some();
         let dropped = match *outcome {
@@ -312,7 +312,7 @@ impl Connection {
         self.terms.refused_will = old_will;
     }
 
-    fn refuse(&mut self, reason: Reason, shared: &mut Shared) {
+    fn refuse(&mut self, reason: Reason, shared: &mut BrokerState) {
         shared.counts.refused += 1;
         self.link.send(refusal(reason), shared);
         self.link.close(None, shared);
@@ -320,7 +320,7 @@ impl Connection {
     }
 
     /// Sends CONNACK once the mirror shows the result of the CONNECT transaction.
-    pub(super) fn open(&mut self, shared: &mut Shared) {
+    pub(super) fn open(&mut self, shared: &mut BrokerState) {
         if shared.mirror.revision() < self.generation {
             return self.link.wait(shared);
         }
@@ -372,7 +372,7 @@ impl Connection {
 
     /// Records in the store that the connection has ended. The router then handles the will message and the session's
     /// expiry. The transaction does not use the user's permissions, because the login may no longer be valid.
-    pub(super) fn end(&mut self, shared: &mut Shared) {
+    pub(super) fn end(&mut self, shared: &mut BrokerState) {
         let id = self.link.session.clone();
         let mut then = vec![records::delete(Range::Key(id.key(&SessionPart::Online)))];
         let is_kept = self.outbound.is_stored() && self.terms.expiry_s > 0;

@@ -13,12 +13,12 @@ use crate::core::account::Charged;
 use crate::core::counts::Dropped;
 use crate::core::io::Version;
 use crate::core::message::{Message, Properties};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::subscriptions::DeliveryTerms;
 use crate::core::topic;
 
 /// Returns whether the device's user may read a message, according to the most recently fetched permissions.
-fn may_read(message: &Message, link: &Link, shared: &Shared) -> bool {
+fn may_read(message: &Message, link: &Link, shared: &BrokerState) -> bool {
     let key = || Range::Key(topic::key(shared.mirror.prefix(), &message.content.topic));
     link.is_allowed(|permissions| permissions.may_read(&key()))
 }
@@ -32,7 +32,7 @@ pub(super) fn packet_of(
     (message, charged): (&Arc<Message>, Option<&Arc<Charged>>),
     terms: DeliveryTerms,
     link: &Link,
-    shared: &mut Shared,
+    shared: &mut BrokerState,
 ) -> Option<Publish> {
     if !may_read(message, link, shared) {
         return None;

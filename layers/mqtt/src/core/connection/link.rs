@@ -12,7 +12,7 @@ use crate::codec::Codec;
 use crate::core::account::{AccountId, Task};
 use crate::core::io::{ConnectionId, Effect, Version};
 use crate::core::records::SessionId;
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::work::{ITEM_NS, WRITE_NS};
 
 /// The amount of unwritten output at which a device gets no further messages.
@@ -91,24 +91,24 @@ impl Link {
     }
 
     /// Requests another turn for the connection.
-    pub(super) fn wake(&self, shared: &mut Shared) {
+    pub(super) fn wake(&self, shared: &mut BrokerState) {
         shared.accounts.add_task(&self.account, Task::Advance(self.id));
     }
 
     /// Requests a turn for the connection once the mirror has advanced, or a reservation has been released.
-    pub(super) fn wait(&self, shared: &mut Shared) {
+    pub(super) fn wait(&self, shared: &mut BrokerState) {
         shared.accounts.wait(&self.account, self.id);
     }
 
     /// Writes to the audit log that this connection has reached a limit.
-    pub(super) fn audit(&self, what: &str, shared: &mut Shared) {
+    pub(super) fn audit(&self, what: &str, shared: &mut BrokerState) {
         let text = format!("MQTT client {} of {}: {what}", self.session.client_id(), self.who);
         shared.effects.push(Effect::Audit(self.id, self.who.clone(), text));
     }
 
     /// Sends a packet. Does nothing if the socket is closed. An answer that cannot be made small enough for the device
     /// closes the socket, because the device would wait for it forever.
-    pub(super) fn send(&mut self, mut packet: Packet, shared: &mut Shared) {
+    pub(super) fn send(&mut self, mut packet: Packet, shared: &mut BrokerState) {
         if !self.is_open() {
             return;
         }
@@ -146,7 +146,7 @@ impl Link {
     }
 
     /// Closes the socket. Only MQTT 5 can report the reason to the device.
-    pub(super) fn close(&mut self, reason: Option<DisconnectReasonCode>, shared: &mut Shared) {
+    pub(super) fn close(&mut self, reason: Option<DisconnectReasonCode>, shared: &mut BrokerState) {
         if let Some(reason) = reason.filter(|_| self.version == Version::V5) {
             self.send(Packet::Disconnect(Disconnect::new(reason)), shared);
         }
@@ -156,7 +156,7 @@ impl Link {
         }
     }
 
-    pub(super) fn abort(&mut self, shared: &mut Shared) {
+    pub(super) fn abort(&mut self, shared: &mut BrokerState) {
         if self.socket != Socket::Aborted {
             self.socket = Socket::Aborted;
             self.drained();
@@ -166,7 +166,7 @@ impl Link {
 
     /// Returns the user's permissions, if they are at least as recent as every message in the mirror. Otherwise returns
     /// `None`, and asks the broker to fetch them.
-    pub(super) fn permissions(&self, shared: &mut Shared) -> Option<&Permissions> {
+    pub(super) fn permissions(&self, shared: &mut BrokerState) -> Option<&Permissions> {
         let current =
             self.permissions.as_ref().filter(|(_, at)| *at >= shared.readers.access_changed);
         if current.is_none() {

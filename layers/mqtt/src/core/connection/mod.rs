@@ -43,7 +43,7 @@ use super::account::{AccountId, Charged, Reservation};
 use super::counts::Dropped;
 use super::io::{ConnectionId, Failure, Hello, Reply, Request, Requester};
 use super::records::{self, SessionId, SessionPart};
-use super::shared::Shared;
+use super::shared::BrokerState;
 use super::work::{ITEM_NS, Work};
 
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Connection {
     pub(crate) fn new(
         id: ConnectionId,
         hello: Hello,
-        shared: &Shared,
+        shared: &BrokerState,
     ) -> Result<Self, ConnectAckReason> {
         let Hello { who, version, connect, .. } = &hello;
         let assigned = || format!("auto-{:x}-{}", shared.lease.0, id.0);
@@ -180,7 +180,7 @@ impl Connection {
         (bytes as u64).saturating_mul(1 + since.map_or(0, |since| now.since(since).0))
     }
 
-    pub(crate) fn take_packet(&mut self, packet: Packet, shared: &mut Shared) {
+    pub(crate) fn take_packet(&mut self, packet: Packet, shared: &mut BrokerState) {
         if self.phase != Phase::Open || !self.link.is_open() {
             return;
         }
@@ -199,7 +199,11 @@ impl Connection {
         }
     }
 
-    fn disconnect(&mut self, disconnect: &Disconnect, shared: &mut Shared) -> Result<(), Reason> {
+    fn disconnect(
+        &mut self,
+        disconnect: &Disconnect,
+        shared: &mut BrokerState,
+    ) -> Result<(), Reason> {
         match disconnect.session_expiry_interval_secs {
             Some(1..) if self.terms.expiry_s == 0 => return Err(Reason::ProtocolError),
             Some(expiry_s) => self.terms.expiry_s = expiry_s,
@@ -217,7 +221,7 @@ impl Connection {
     }
 
     /// Closes the socket. The packets already received are still written to the store, and then the connection ends.
-    pub(crate) fn close(&mut self, reason: Option<Reason>, shared: &mut Shared) {
+    pub(crate) fn close(&mut self, reason: Option<Reason>, shared: &mut BrokerState) {
         let is_accepted = self.phase == Phase::Open;
         self.link.close(reason.filter(|_| is_accepted), shared);
         let has_begun =
@@ -229,14 +233,14 @@ impl Connection {
 
     /// Closes the socket, and drops the packets received from the device. The device will resend the unacknowledged
     /// ones.
-    fn fail(&mut self, reason: Reason, shared: &mut Shared) {
+    fn fail(&mut self, reason: Reason, shared: &mut BrokerState) {
         shared.counts.note_dropped(Dropped::Unacknowledged, self.inbound.clear());
         self.close(Some(reason), shared);
     }
 
     /// Drops the messages queued for a slow device. Also closes the connection, unless all dropped messages had QoS 0.
     /// Returns the number of additional bytes that the shell will free.
-    pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
+    pub(crate) fn shed(&mut self, shared: &mut BrokerState) -> usize {
         let may_continue = self.outbound.waits_with_qos_0();
         let dropped = self.outbound.queue.clear(&shared.work);
         shared.work.spend(ITEM_NS);
@@ -250,7 +254,7 @@ impl Connection {
     }
 
     /// Handles the loss of the account's inbox. Closes the connection if it may have missed a message of QoS 1 or 2.
-    pub(crate) fn miss_offers(&mut self, shared: &mut Shared) {
+    pub(crate) fn miss_offers(&mut self, shared: &mut BrokerState) {
         self.outbound.miss_offers();
         if self.outbound.relies_on_feed() || self.is_subscribing() {
             self.link.abort(shared);
@@ -258,7 +262,7 @@ impl Connection {
     }
 
     /// Handles a change of this session in the mirror. If the generation has changed, the connection ends.
-    pub(crate) fn check_generation(&mut self, shared: &mut Shared) {
+    pub(crate) fn check_generation(&mut self, shared: &mut BrokerState) {
         let online = shared.mirror.session(&self.link.session).and_then(|it| it.online.as_ref());
         let is_ours = online.is_some_and(|online| online.revision == self.generation);
         if !is_ours && matches!(self.phase, Phase::Open | Phase::Ended) {
@@ -295,7 +299,7 @@ impl Connection {
         &mut self,
         permissions: Result<Permissions, Denial>,
         at: Revision,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         match permissions {
             Ok(permissions) => self.link.set_permissions(permissions, at),
@@ -303,12 +307,12 @@ impl Connection {
         }
     }
 
-    pub(crate) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &mut Shared) {
+    pub(crate) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &mut BrokerState) {
         self.outbound.take_page(outcome, shared);
     }
 
     /// Performs the work that is currently possible. If the turn ends first, the connection requests another one.
-    pub(crate) fn advance(&mut self, shared: &mut Shared) {
+    pub(crate) fn advance(&mut self, shared: &mut BrokerState) {
         if self.pending.is_none() {
             match self.phase {
                 Phase::Connecting(after) => self.connect(after, shared),
@@ -349,7 +353,7 @@ impl Connection {
     }
 
     /// Starts processing the device's next packet.
-    fn begin_request(&mut self, shared: &mut Shared) -> Attempt {
+    fn begin_request(&mut self, shared: &mut BrokerState) -> Attempt {
         match self.inbound.front() {
             None => return Attempt::Waiting,
             Some(QueuedPacket::Release(_)) => self.publish(shared),
@@ -386,7 +390,7 @@ impl Connection {
     }
 
     /// Handles the outcome of the connection's transaction.
-    pub(crate) fn take_reply(&mut self, outcome: Result<Reply, Failure>, shared: &mut Shared) {
+    pub(crate) fn take_reply(&mut self, outcome: Result<Reply, Failure>, shared: &mut BrokerState) {
         if self.is_gone() {
             return;
         }
@@ -453,7 +457,7 @@ impl Connection {
         pending: Pending,
         operations: Vec<Operation>,
         needs_room: bool,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         let request = Request::Change {
             who: self.link.who.clone(),
@@ -471,14 +475,14 @@ impl Connection {
     }
 
     /// Reserves what the connection's next transaction adds to the user's totals.
-    fn reserve(&mut self, reservation: Reservation, shared: &mut Shared) {
+    fn reserve(&mut self, reservation: Reservation, shared: &mut BrokerState) {
         assert_eq!(self.reservation, Reservation::default(), "one transaction is in flight");
         self.reservation = reservation;
         shared.accounts.of(&self.link.account).reserve(reservation);
     }
 
     /// Returns what a connection that is gone still holds in its account. Runs for one turn.
-    pub(crate) fn clean_up(&mut self, shared: &mut Shared) {
+    pub(crate) fn clean_up(&mut self, shared: &mut BrokerState) {
         if let Some(Pending::Subscribe(subscribing)) = self.pending.take() {
             self.forget_filters(&subscribing, shared);
         }

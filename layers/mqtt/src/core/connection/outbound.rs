@@ -18,14 +18,14 @@ use super::delivery::{SendOutcome, packet_of, release};
 use super::link::{Link, UNSENT_BYTES_MAX, packet_bytes};
 use super::queue::Queue;
 use super::retained::{self, Retained};
-use super::window::{Awaits, IN_FLIGHT_MAX, Source, Window};
+use super::window::{Awaits, IN_FLIGHT_MAX, MessageOrigin, Window};
 use crate::core::account::{Charge, Charged};
 use crate::core::io::{Failure, Reply};
 use crate::core::log::{Found, Search};
 use crate::core::message::Message;
 use crate::core::mirror::MqttSession;
 use crate::core::records::{self, Progress, Sent, SessionPart};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
 use crate::core::work::{ITEM_NS, LOOKUP_NS, Work};
 
@@ -79,7 +79,7 @@ struct Reader {
 }
 
 impl Outbound {
-    pub(super) fn new(link: &Link, receive_max: Option<NonZeroU16>, shared: &Shared) -> Self {
+    pub(super) fn new(link: &Link, receive_max: Option<NonZeroU16>, shared: &BrokerState) -> Self {
         let account = &shared.accounts.all[&link.account];
         Self {
             subscriptions: Subscriptions::default(),
@@ -93,7 +93,12 @@ impl Outbound {
     }
 
     /// Resumes a stored session, using the session's state at `generation`, the revision of the CONNECT.
-    pub(super) fn resume(&mut self, session: &MqttSession, generation: Revision, shared: &Shared) {
+    pub(super) fn resume(
+        &mut self,
+        session: &MqttSession,
+        generation: Revision,
+        shared: &BrokerState,
+    ) {
         shared.work.spend(session.subscriptions.len() as u64 * 2 * LOOKUP_NS);
         let Progress { position, retained_through, sent, .. } =
             session.progress.clone().unwrap_or_default();
@@ -157,7 +162,7 @@ impl Outbound {
     }
 
     /// Ends a subscription at revision `at`. The session still gets the logged messages up to that revision.
-    pub(super) fn unsubscribe(&mut self, filter: &Arc<str>, at: Revision, shared: &Shared) {
+    pub(super) fn unsubscribe(&mut self, filter: &Arc<str>, at: Revision, shared: &BrokerState) {
         if let Some(retired) = self.retirement_of(filter) {
             self.subscriptions
                 .insert_retired(filter.clone(), Subscription { made_at: at, ..retired });
@@ -192,7 +197,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &Shared) {
+    pub(super) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &BrokerState) {
         self.retained.take_page(outcome, shared.mirror.prefix());
     }
 
@@ -225,7 +230,7 @@ impl Outbound {
     }
 
     /// Sends as many messages as the window, the socket and the turn allow.
-    pub(super) fn pump(&mut self, link: &mut Link, shared: &mut Shared) {
+    pub(super) fn pump(&mut self, link: &mut Link, shared: &mut BrokerState) {
         self.retained.retry_at = None;
         let has_log_work = self.log.as_ref().is_some_and(|log| !log.is_drained);
         let has_retained = self.retained.barrier().is_some() || self.window.has_unconfirmed();
@@ -264,17 +269,17 @@ impl Outbound {
         &mut self,
         barrier: Option<Revision>,
         link: &mut Link,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) -> SendOutcome {
         let is_due = |it: &&Arc<Charged>| is_before(&it.message, barrier);
         let Some(entry) = self.queue.front().filter(is_due) else { return SendOutcome::Empty };
         if let Some(terms) = self.terms_from_feed(&entry.message, &shared.work) {
-            if terms.qos != QoS::AtMostOnce && !self.window.can_send(Source::Other) {
+            if terms.qos != QoS::AtMostOnce && !self.window.can_send(MessageOrigin::Other) {
                 return SendOutcome::Blocked;
             }
             let message = (&entry.message, Some(entry));
             if let Some(publish) = packet_of(message, terms, link, shared) {
-                self.send(publish, Source::Other, link, shared);
+                self.send(publish, MessageOrigin::Other, link, shared);
             }
         }
         self.queue.pop();
@@ -285,7 +290,7 @@ impl Outbound {
         &mut self,
         barrier: Option<Revision>,
         link: &mut Link,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) -> SendOutcome {
         // Retained messages must not overtake a logged message whose offer is still in the inbox.
         let must_search = |log: &&mut Box<Reader>| !log.is_drained || barrier.is_some();
@@ -308,7 +313,7 @@ impl Outbound {
         if message.as_ref().is_some_and(|message| !is_before(message, barrier)) {
             return SendOutcome::Empty;
         }
-        if !self.window.can_send(Source::Log(number)) {
+        if !self.window.can_send(MessageOrigin::Log(number)) {
             return SendOutcome::Blocked;
         }
         log.scanned = number;
@@ -328,7 +333,7 @@ impl Outbound {
                 let may_have_been_sent = log.dups_left > 0 && number <= log.dups_through;
                 publish.dup = resumed.is_some() || may_have_been_sent;
                 log.dups_left = log.dups_left.saturating_sub(1);
-                self.send(publish, Source::Log(number), link, shared);
+                self.send(publish, MessageOrigin::Log(number), link, shared);
             }
             // An earlier connection may have delivered this QoS 2 message, so send a PUBREL for its id. Otherwise the
             // device would treat the next message with that id as a duplicate.
@@ -345,7 +350,7 @@ impl Outbound {
         &mut self,
         barrier: Revision,
         link: &mut Link,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) -> SendOutcome {
         let is_routed = !self.is_stored() || shared.mirror.is_routed_through(barrier);
         if !is_routed || shared.offered_through(&link.account) < barrier {
@@ -368,7 +373,7 @@ impl Outbound {
         }
         let qos = subscription.qos.min(message.content.meta.qos);
         let fingerprint = retained::fingerprint(message);
-        let source = Source::Retained(fingerprint);
+        let source = MessageOrigin::Retained(fingerprint);
         if qos != QoS::AtMostOnce && !self.window.can_send(source) {
             return SendOutcome::Blocked;
         }
@@ -383,8 +388,8 @@ impl Outbound {
 
     /// Releases the id of a retained QoS 2 message from an earlier connection, if the message could not be sent again
     /// because its topic has changed. The device may still hold the id.
-    fn step_unconfirmed(&mut self, link: &mut Link, shared: &mut Shared) -> SendOutcome {
-        if !self.window.can_send(Source::Other) {
+    fn step_unconfirmed(&mut self, link: &mut Link, shared: &mut BrokerState) -> SendOutcome {
+        if !self.window.can_send(MessageOrigin::Other) {
             return SendOutcome::Blocked;
         }
         let Some(id) = self.window.release_unconfirmed() else { return SendOutcome::Empty };
@@ -392,7 +397,13 @@ impl Outbound {
         SendOutcome::Done
     }
 
-    fn send(&mut self, mut publish: Publish, source: Source, link: &mut Link, shared: &mut Shared) {
+    fn send(
+        &mut self,
+        mut publish: Publish,
+        source: MessageOrigin,
+        link: &mut Link,
+        shared: &mut BrokerState,
+    ) {
         let qos = publish.qos;
         publish.packet_id = (qos != QoS::AtMostOnce).then(|| self.window.send(source, qos));
         let packet = Packet::Publish(Box::new(publish));
@@ -405,21 +416,26 @@ impl Outbound {
     }
 
     /// Sends a packet once the current progress has been stored. Only a stored session has to wait.
-    fn send_after_storing(&mut self, packet: Packet, link: &mut Link, shared: &mut Shared) {
+    fn send_after_storing(&mut self, packet: Packet, link: &mut Link, shared: &mut BrokerState) {
         let Some(log) = &mut self.log else { return link.send(packet, shared) };
         log.held_bytes += packet_bytes(&packet);
         log.held.push_back(packet);
         self.store_at = Some(shared.clock.now);
     }
 
-    fn store_soon(&mut self, shared: &Shared) {
+    fn store_soon(&mut self, shared: &BrokerState) {
         if self.is_stored() {
             self.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
         }
     }
 
     /// Handles a PUBACK, PUBREC or PUBCOMP. An acknowledgement that does not match the state of its message is ignored.
-    pub(super) fn acknowledged(&mut self, packet: &Packet, link: &mut Link, shared: &mut Shared) {
+    pub(super) fn acknowledged(
+        &mut self,
+        packet: &Packet,
+        link: &mut Link,
+        shared: &mut BrokerState,
+    ) {
         let (id, kind, is_refusal) = match packet {
             Packet::PublishAck(ack) => (ack.packet_id, Awaits::Ack, false),
             Packet::PublishReceived(ack) => {
@@ -461,7 +477,7 @@ impl Outbound {
         received: Vec<NonZeroU16>,
         operations: &mut Vec<Operation>,
         link: &Link,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         self.store_at = None;
         let Some(log) = &mut self.log else { return };
@@ -492,7 +508,7 @@ impl Outbound {
         position: u64,
         operations: &mut Vec<Operation>,
         link: &Link,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         let mirror = &shared.mirror;
         let retained_through = self.log.as_ref().map_or(Revision(0), |log| log.retained_through);
@@ -520,7 +536,7 @@ impl Outbound {
     }
 
     /// Handles the end of a transaction, which may have stored the progress.
-    pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut Shared) {
+    pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut BrokerState) {
         let Some(log) = &mut self.log else { return };
         let Some((position, count)) = log.storing.take() else { return };
         if !is_committed {

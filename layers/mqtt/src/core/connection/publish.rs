@@ -14,7 +14,7 @@ use super::{Connection, Pending, RECEIVE_MAX};
 use crate::core::account::Reservation;
 use crate::core::counts::Dropped;
 use crate::core::io::{Effect, Failure, Version};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::topic;
 use crate::core::work::ITEM_NS;
 
@@ -45,7 +45,7 @@ pub(super) struct Batch {
 
 impl Connection {
     /// Returns the weight of the messages that the user may publish now. Any positive amount allows one message.
-    pub(super) fn weight_allowed(&self, shared: &mut Shared) -> usize {
+    pub(super) fn weight_allowed(&self, shared: &mut BrokerState) -> usize {
         let delivered = shared.delivered_through();
         let account = shared.accounts.of(&self.link.account);
         account.settle_messages(delivered);
@@ -72,7 +72,7 @@ impl Connection {
 
     /// Sends the PUBLISH and PUBREL packets at the front of the queue to the store. The batch ends before a second
     /// retained message on the same topic, because a transaction can change a key only once.
-    pub(super) fn publish(&mut self, shared: &mut Shared) {
+    pub(super) fn publish(&mut self, shared: &mut BrokerState) {
         let mut batch = Batch::default();
         let Some(first) = self.inbound.front() else { return };
         if self.exceeds_receive_max(first, &batch) {
@@ -143,7 +143,7 @@ impl Connection {
         &mut self,
         batch: Batch,
         mut operations: Vec<Operation>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         let is_due = self.outbound.store_at.is_some_and(|at| at <= shared.clock.now);
         if is_due || batch.received.is_some() {
@@ -157,7 +157,7 @@ impl Connection {
         self.change(Pending::Batch(batch), operations, false, shared);
     }
 
-    pub(super) fn published(&mut self, batch: Batch, shared: &mut Shared) {
+    pub(super) fn published(&mut self, batch: Batch, shared: &mut BrokerState) {
         shared.counts.published += batch.messages;
         if let Some(received) = batch.received {
             self.inbound.received = received;
@@ -170,7 +170,7 @@ impl Connection {
         &mut self,
         count: usize,
         answers: impl IntoIterator<Item = Packet>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         self.inbound.pop(count);
         for answer in answers {
@@ -180,7 +180,7 @@ impl Connection {
     }
 
     /// Handles a batch that the store refused. To find the refused message, the messages are resent one at a time.
-    pub(super) fn refused(&mut self, batch: &Batch, why: Failure, shared: &mut Shared) {
+    pub(super) fn refused(&mut self, batch: &Batch, why: Failure, shared: &mut BrokerState) {
         let (dropped, reason_code, text) = match why {
             Failure::Denied => (Dropped::Denied, PublishAckReason::NotAuthorized, None),
             Failure::Invalid(why) => {

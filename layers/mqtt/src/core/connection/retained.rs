@@ -14,7 +14,7 @@ use super::delivery::SendOutcome;
 use super::link::Link;
 use crate::core::io::{Failure, Reply, Request, Requester};
 use crate::core::message::{Content, Message, Meta, Place};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
 use crate::core::work::ITEM_NS;
@@ -113,7 +113,7 @@ impl Retained {
 
     /// Asks for the next page of the first job. Only keys that the user may read are requested, so that a filter such
     /// as `+/state` does not scan the topics of all other users.
-    pub(super) fn read(&mut self, link: &Link, shared: &mut Shared) -> SendOutcome {
+    pub(super) fn read(&mut self, link: &Link, shared: &mut BrokerState) -> SendOutcome {
         let job = self.jobs.front_mut().filter(|_| self.reading.is_none());
         let Some((job, permissions)) = job.zip(link.known_permissions()) else {
             return SendOutcome::Blocked;

@@ -21,7 +21,7 @@ use crate::core::account::Reservation;
 use crate::core::filter_index::Shape;
 use crate::core::io::{Request, Requester};
 use crate::core::records::{self, SessionPart};
-use crate::core::shared::Shared;
+use crate::core::shared::BrokerState;
 use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
 use crate::core::work::{ITEM_NS, TEXT_BYTE_NS};
@@ -75,7 +75,7 @@ enum Obstacle {
 
 impl Connection {
     /// Starts processing the next filters of the SUBSCRIBE at the front of the queue.
-    pub(super) fn subscribe(&mut self, shared: &mut Shared) -> Attempt {
+    pub(super) fn subscribe(&mut self, shared: &mut BrokerState) -> Attempt {
         let Some(QueuedPacket::Subscribe(packet)) = self.inbound.front() else {
             return Attempt::Waiting;
         };
@@ -130,7 +130,7 @@ impl Connection {
         Attempt::Begun
     }
 
-    fn totals(&self, shared: &mut Shared) -> Totals {
+    fn totals(&self, shared: &mut BrokerState) -> Totals {
         let subscriptions = &self.outbound.subscriptions;
         let account = shared.accounts.of(&self.link.account);
         account.settle(shared.mirror.revision());
@@ -151,7 +151,7 @@ impl Connection {
         filter: &str,
         subscription: &Subscription,
         totals: &mut Totals,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) -> Result<(), Obstacle> {
         self.check_filter(filter, shared).map_err(Obstacle::Refused)?;
         let is_new = self.outbound.subscriptions.get(filter).is_none();
@@ -204,7 +204,7 @@ impl Connection {
     }
 
     /// Checks that the filter is not a shared subscription, and that the user may read some of its topics.
-    fn check_filter(&self, filter: &str, shared: &Shared) -> Result<(), Reason> {
+    fn check_filter(&self, filter: &str, shared: &BrokerState) -> Result<(), Reason> {
         if topic::is_shared(filter) {
             return Err(Reason::SharedSubscriptionNotSupported);
         }
@@ -215,7 +215,7 @@ impl Connection {
 
     /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
     /// memory in the user's budget.
-    fn has_memory_for(&mut self, count: usize, bytes: usize, shared: &mut Shared) -> bool {
+    fn has_memory_for(&mut self, count: usize, bytes: usize, shared: &mut BrokerState) -> bool {
         let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
             return false;
@@ -273,7 +273,7 @@ impl Connection {
         &mut self,
         mut subscribing: Subscribing,
         at: Option<Revision>,
-        shared: &mut Shared,
+        shared: &mut BrokerState,
     ) {
         if let Some(made_at) = at {
             for (filter, subscription) in subscribing.granted {
@@ -302,19 +302,19 @@ impl Connection {
     }
 
     /// Takes the new filters of a failed SUBSCRIBE out of the index.
-    pub(super) fn forget_filters(&self, subscribing: &Subscribing, shared: &mut Shared) {
+    pub(super) fn forget_filters(&self, subscribing: &Subscribing, shared: &mut BrokerState) {
         self.unindex(subscribing.granted.keys(), shared);
     }
 
     /// Takes filters out of the index, unless a subscription uses them.
-    fn unindex<'a>(&self, filters: impl Iterator<Item = &'a Arc<str>>, shared: &mut Shared) {
+    fn unindex<'a>(&self, filters: impl Iterator<Item = &'a Arc<str>>, shared: &mut BrokerState) {
         for filter in filters.filter(|it| !self.outbound.subscriptions.has_filter(it)) {
             shared.accounts.set_filter(&self.link.account, self.link.id, filter, false);
         }
     }
 
     /// Starts processing the next filters of the UNSUBSCRIBE at the front of the queue.
-    pub(super) fn unsubscribe(&mut self, shared: &mut Shared) {
+    pub(super) fn unsubscribe(&mut self, shared: &mut BrokerState) {
         let Some(QueuedPacket::Unsubscribe(packet)) = self.inbound.front() else { return };
         let mut removed = BTreeSet::<Arc<str>>::new();
         let mut statuses = Vec::new();
@@ -345,7 +345,12 @@ impl Connection {
     }
 
     /// Completes a part of an UNSUBSCRIBE, which the store has applied at revision `at`.
-    pub(super) fn unsubscribed(&mut self, done: &Unsubscribing, at: Revision, shared: &mut Shared) {
+    pub(super) fn unsubscribed(
+        &mut self,
+        done: &Unsubscribing,
+        at: Revision,
+        shared: &mut BrokerState,
+    ) {
         for filter in &done.removed {
             self.outbound.unsubscribe(filter, at, shared);
         }

@@ -30,7 +30,7 @@ pub(super) enum Awaits {
 
 /// The origin of a message to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum MessageOrigin {
     /// The message has this number in the log.
     Log(u64),
     /// A retained message with this [fingerprint](Unconfirmed).
@@ -42,7 +42,7 @@ pub(super) enum Source {
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     id: NonZeroU16,
-    source: Source,
+    source: MessageOrigin,
     qos: QoS,
     awaits: Awaits,
 }
@@ -117,7 +117,7 @@ impl Window {
 
     fn push_released(&mut self, id: NonZeroU16) {
         let awaits = Awaits::Complete;
-        self.push(Flight { id, source: Source::Other, qos: QoS::ExactlyOnce, awaits });
+        self.push(Flight { id, source: MessageOrigin::Other, qos: QoS::ExactlyOnce, awaits });
     }
 
     /// Returns the first message that an earlier connection left incomplete.
@@ -127,20 +127,20 @@ impl Window {
 
     /// Returns whether the window has room for a message, and the message's packet id is available. The id of a logged
     /// message is reused only after the stored position has passed the previous message with that id.
-    pub(super) fn can_send(&self, source: Source) -> bool {
+    pub(super) fn can_send(&self, source: MessageOrigin) -> bool {
         let has_room =
             self.unacknowledged < self.unacknowledged_max && self.flights.len() < FLIGHTS_MAX;
         has_room
             && match source {
-                Source::Log(number) => {
+                MessageOrigin::Log(number) => {
                     self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
                 }
-                Source::Retained(_) | Source::Other => true,
+                MessageOrigin::Retained(_) | MessageOrigin::Other => true,
             }
     }
 
     /// Notes that a message is sent, and returns its id.
-    pub(super) fn send(&mut self, source: Source, qos: QoS) -> NonZeroU16 {
+    pub(super) fn send(&mut self, source: MessageOrigin, qos: QoS) -> NonZeroU16 {
         assert!(qos != QoS::AtMostOnce, "only a message that is acknowledged has a packet id");
         assert!(self.can_send(source), "a message is sent only if its packet id is free");
         let awaits = if qos == QoS::ExactlyOnce { Awaits::Received } else { Awaits::Ack };
@@ -149,14 +149,14 @@ impl Window {
 
     /// Records that a PUBREL is sent for a message from an earlier connection, and returns the message's packet id.
     pub(super) fn release(&mut self, number: u64) -> NonZeroU16 {
-        self.open(Source::Log(number), QoS::ExactlyOnce, Awaits::Complete)
+        self.open(MessageOrigin::Log(number), QoS::ExactlyOnce, Awaits::Complete)
     }
 
-    fn open(&mut self, source: Source, qos: QoS, awaits: Awaits) -> NonZeroU16 {
-        let is_same = |it: &Unconfirmed| source == Source::Retained(it.fingerprint);
+    fn open(&mut self, source: MessageOrigin, qos: QoS, awaits: Awaits) -> NonZeroU16 {
+        let is_same = |it: &Unconfirmed| source == MessageOrigin::Retained(it.fingerprint);
         let earlier = self.unconfirmed.iter().position(is_same).filter(|_| qos == QoS::ExactlyOnce);
         let id = match (source, earlier) {
-            (Source::Log(number), _) => {
+            (MessageOrigin::Log(number), _) => {
                 self.resumed.remove(&number);
                 self.first_unstored.get_or_insert(number);
                 self.last_sent = number;
@@ -228,7 +228,8 @@ impl Window {
 
     /// Returns whether a retained message of a stored session waits for its acknowledgement.
     pub(super) fn has_retained(&self) -> bool {
-        let is_retained = |it: &Flight| matches!(it.source, Source::Retained(_) | Source::Other);
+        let is_retained =
+            |it: &Flight| matches!(it.source, MessageOrigin::Retained(_) | MessageOrigin::Other);
         self.has_unconfirmed() || self.open_flights().any(is_retained)
     }
 
@@ -253,7 +254,7 @@ impl Window {
     /// Returns the retained QoS 2 messages that have no PUBREC yet.
     pub(super) fn unconfirmed(&self) -> Vec<Unconfirmed> {
         let sent = self.flights.iter().filter_map(|flight| match (flight.source, flight.awaits) {
-            (Source::Retained(fingerprint), Awaits::Received) => {
+            (MessageOrigin::Retained(fingerprint), Awaits::Received) => {
                 Some(Unconfirmed { id: flight.id, fingerprint })
             }
             _ => None,
@@ -272,6 +273,6 @@ impl Window {
 impl Flight {
     /// Returns the message's number in the log, unless the message has another source.
     fn number(&self) -> Option<u64> {
-        if let Source::Log(number) = self.source { Some(number) } else { None }
+        if let MessageOrigin::Log(number) = self.source { Some(number) } else { None }
     }
 }

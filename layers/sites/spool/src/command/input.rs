@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::args::WhenFull;
-use super::shared::{Shared, disk_failure};
+use super::shared::{SpoolState, disk_failure};
 use crate::files::PARTIAL;
 use crate::segment::LINE_BYTES_MAX;
 use quorate_cli_io::data::time::span;
@@ -34,7 +34,7 @@ const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
 const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Reads lines into the queue until standard input ends.
-pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
+pub(super) fn read(to: &SpoolState, when_full: WhenFull) -> Result<(), Failure> {
     let unreadable = || Failure::cannot("read standard input");
     let mut from = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(unreadable())?);
     let mut note = PartialNote::open(&to.dir, &from).map_err(unreadable())?;
@@ -73,7 +73,7 @@ pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
     }
 }
 
-fn is_stopped_soon(shared: &Shared) -> bool {
+fn is_stopped_soon(shared: &SpoolState) -> bool {
     std::thread::sleep(SIGNAL_DELAY);
     shared.is_stopping.load(Relaxed)
 }
@@ -106,7 +106,7 @@ impl PartialNote {
 }
 
 struct Writer<'a> {
-    shared: &'a Shared,
+    shared: &'a SpoolState,
     when_full: WhenFull,
     /// These two flags prevent repeated warnings. Each flag is set when its warning is printed, and cleared when the
     /// condition ends.

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 pub use self::args::Spool;
 use self::hooks::Hooks;
 use self::publisher::{PublishError, Publisher};
-use self::shared::{Shared, disk_failure};
+use self::shared::{SpoolState, disk_failure};
 use crate::files::{self, OpenError};
 use crate::queue::Queue;
 use quorate_cli_io::connect::ClusterTarget;
@@ -83,7 +83,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     })?;
     let warn = |text: &str| print_message(&format!("warning: {text}"));
     let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
-    let shared = Shared::new(args.dir.clone(), queue);
+    let shared = SpoolState::new(args.dir.clone(), queue);
     let client = cluster.client_of(&cluster.addresses)?;
     let publisher = Publisher::new(shared.clone(), identity, position_key.into(), client, &args);
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
@@ -112,7 +112,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
 
 /// The state shared by the tasks of a running spool.
 struct SpoolRun {
-    shared: Arc<Shared>,
+    shared: Arc<SpoolState>,
     /// Notified whenever the cluster responds.
     served: Notify,
     has_input_ended: Cell<bool>,

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::args::Spool;
-use super::shared::Shared;
+use super::shared::SpoolState;
 use crate::files::{self, Identity, REFUSED};
 use crate::queue::{Line, Queue};
 use crate::segment::Mark;
@@ -56,7 +56,7 @@ impl From<Failure> for PublishError {
 }
 
 pub(super) struct Publisher {
-    shared: Arc<Shared>,
+    shared: Arc<SpoolState>,
     sender: Arc<Mutex<Sender>>,
     identity: Identity,
     position_key: Key,
@@ -85,7 +85,7 @@ struct RefusedJson<'a> {
 
 impl Publisher {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SpoolState>,
         identity: Identity,
         position_key: Key,
         client: Router,

@@ -15,7 +15,7 @@ use crate::queue::Queue;
 const NO_PANIC: &str = "no thread panics while it has the queue";
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SpoolState {
     pub(super) dir: PathBuf,
     queue: Mutex<Queue>,
     room: Condvar,
@@ -25,7 +25,7 @@ pub(super) struct Shared {
     pub(super) is_stopping: AtomicBool,
 }
 
-impl Shared {
+impl SpoolState {
     pub(super) fn new(dir: PathBuf, queue: Queue) -> Arc<Self> {
         Arc::new(Self {
             dir,
