@@ -83,7 +83,7 @@ fn node(found: &mut ClusterStatus) -> &mut NodeStatus {
 
 fn silence(found: &mut ClusterStatus, indexes: &[usize]) {
     for index in indexes {
-        found.nodes[*index].status = Err("no answer".to_owned());
+        found.nodes[*index].status = Err(quorate_admin::NoStatus::NoAddress);
     }
 }
 
@@ -139,7 +139,9 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             *view = View { members, epoch: view.epoch.next(), ..view.clone() };
             server(it).copies = 1;
         }
-        "unknown_address" => drop(it.silent.insert("old:4747".to_owned(), String::new())),
+        "unknown_address" => {
+            drop(it.silent.insert("old:4747".to_owned(), quorate_admin::NoStatus::NoAddress))
+        }
         "alone_in_list" => it.alone_in_list.push(address(1, 4747)),
         "not_in_registry" => server(it).listed.push(address(4, 4747)),
         "zone_has_majority" => {

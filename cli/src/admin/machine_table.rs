@@ -186,7 +186,7 @@ mod tests {
     fn node(id: u32, host: &str, role: Option<Role>) -> NodeReport {
         let version = "1.2.3".to_owned();
         let status = role.map(|role| NodeStatus { role, version, ..NodeStatus::default() });
-        let status = status.ok_or_else(|| "no answer".to_owned());
+        let status = status.ok_or(quorate_admin::NoStatus::NoAddress);
         NodeReport { node: Some(NodeId(id)), address: format!("{host}:4748"), status }
     }
 
@@ -211,7 +211,10 @@ mod tests {
             cluster: None,
             server: Ok(("a:4747".to_owned(), server)),
             nodes,
-            silent: silent.iter().map(|at| ((*at).to_owned(), String::new())).collect(),
+            silent: silent
+                .iter()
+                .map(|at| ((*at).to_owned(), quorate_admin::NoStatus::NoAddress))
+                .collect(),
             ..ClusterStatus::default()
         });
         let squeeze = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -269,7 +269,7 @@ fn node_details(health: &Health) -> String {
             Json::String(text) => text.clone(),
             number => number.to_string(),
         }));
-        row.push(node.status.as_ref().err().cloned().unwrap_or_default());
+        row.push(node.status.as_ref().err().map(ToString::to_string).unwrap_or_default());
         rows.push(row);
     }
     table(&rows)

@@ -85,7 +85,7 @@ mod tests {
             NodeReport {
                 node: Some(NodeId(id)),
                 address: format!("host-{id}"),
-                status: status.ok_or_else(String::new),
+                status: status.ok_or(quorate_admin::NoStatus::NoAddress),
             }
         };
         Health::of(ClusterStatus {

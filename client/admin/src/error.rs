@@ -2,8 +2,10 @@
 
 use std::fmt::Display;
 
+use quorate_client::connection::failure_of;
 use quorate_client::{ConnectError, Error};
 use quorate_protocol::rpc::registry::RegistryError;
+use quorate_transport::CallError;
 
 /// The reason why a procedure failed, with hints for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -111,5 +113,28 @@ impl AdminError {
 impl<E: Into<ErrorKind>> From<E> for AdminError {
     fn from(error: E) -> Self {
         Self { kind: Box::new(error.into()), hints: Vec::new() }
+    }
+}
+
+/// The reason why the status of a process is unknown.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NoStatus {
+    #[error("{}", failure_of(.0).explain())]
+    Call(CallError),
+    #[error("no reachable process knows this node's address")]
+    NoAddress,
+}
+
+impl NoStatus {
+    /// Returns the message without the advice to start a process, for a finding that has its own remedy.
+    pub(crate) fn without_advice(&self) -> String {
+        use quorate_transport::ConnectError::{NoListener, OtherDisk};
+        match self {
+            Self::Call(
+                CallError::NotSent(why @ NoListener { .. })
+                | CallError::Rejected(why @ OtherDisk { .. }),
+            ) => why.without_advice(),
+            other => other.to_string(),
+        }
     }
 }

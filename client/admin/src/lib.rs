@@ -36,7 +36,7 @@ mod error;
 mod progress;
 
 pub use access::Access;
-pub use error::{AdminError, ErrorKind, NoServer, OperatorError};
+pub use error::{AdminError, ErrorKind, NoServer, NoStatus, OperatorError};
 pub use operator::{ClusterStatus, NodeReport, Operator};
 pub use progress::Progress;
 pub use usage::Usage;

@@ -24,7 +24,7 @@ use quorate_transport::dial::stub::{
 use quorate_transport::{CallError, ConnectError};
 use tokio::time::Instant;
 
-use crate::error::{NoServer, OperatorError};
+use crate::error::{NoServer, NoStatus, OperatorError};
 
 /// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
@@ -50,7 +50,7 @@ pub struct ClusterStatus {
     /// Every known node, whether given by the user or reported by another process.
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
-    pub silent: BTreeMap<String, String>,
+    pub silent: BTreeMap<String, NoStatus>,
     /// True if the cluster advertises none of the given addresses, for example because the client connects through a
     /// tunnel or a load balancer. The client may then have no route to the advertised addresses. False if no process
     /// responded.
@@ -83,7 +83,7 @@ pub struct NodeReport {
     /// The address at which the node was contacted.
     pub address: String,
     /// The node's status, or the reason why it did not respond.
-    pub status: Result<NodeStatus, String>,
+    pub status: Result<NodeStatus, NoStatus>,
 }
 
 impl NodeReport {
@@ -97,7 +97,7 @@ impl NodeReport {
 /// The result of probing an address.
 enum Probed {
     Server(Box<ServerStatus>),
-    Node(Result<Box<NodeStatus>, String>, BTreeMap<NodeId, String>),
+    Node(Result<Box<NodeStatus>, NoStatus>, BTreeMap<NodeId, String>),
     Silent(CallError),
 }
 
@@ -191,7 +191,8 @@ impl<'a> Operator<'a> {
         // An unresponsive address belongs to a node if another process reports it as one.
         let (nodes, silent): (BTreeMap<_, _>, BTreeMap<_, _>) =
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
-        statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
+        statuses
+            .extend(nodes.into_iter().map(|(address, why)| (address, Err(NoStatus::Call(why)))));
 
         let is_outside = !self.links().is_machine() && is_outside(&given, &servers, &named);
         let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
@@ -204,7 +205,8 @@ impl<'a> Operator<'a> {
             true => NoServer::OnlyNodes,
             false => explain_all(&silent),
         });
-        let silent = silent.into_iter().map(|(address, why)| (address, explain(&why))).collect();
+        let silent =
+            silent.into_iter().map(|(address, why)| (address, NoStatus::Call(why))).collect();
         let cluster = match &server {
             Ok((_, status)) => Some(status.cluster),
             Err(_) => statuses.values().flatten().find_map(|status| status.cluster),
@@ -249,7 +251,7 @@ impl<'a> Operator<'a> {
         let (status, found) = futures::join!(node.status(until(deadline)), found);
         let status = match status.map_err(unwrap_error) {
             Err(error) if is_rejection(&error) => return Probed::Silent(error),
-            status => status.map_err(|error| explain(&error)),
+            status => status.map_err(NoStatus::Call),
         };
         let nodes = found.map(|found| found.nodes).unwrap_or_default();
         Probed::Node(status, nodes.into_iter().collect())
@@ -559,7 +561,7 @@ fn add_named(named: &mut BTreeMap<String, NodeId>, nodes: BTreeMap<NodeId, Strin
 
 /// Returns one report for each node. If a node has several addresses, the report uses the one that responds.
 fn report(
-    statuses: BTreeMap<String, Result<NodeStatus, String>>,
+    statuses: BTreeMap<String, Result<NodeStatus, NoStatus>>,
     named: &BTreeMap<String, NodeId>,
 ) -> Vec<NodeReport> {
     let reports = statuses.into_iter().map(|(address, status)| {

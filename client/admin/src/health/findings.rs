@@ -134,8 +134,7 @@ impl Health {
     /// Reports a node that does not answer. Suggests removing it only if the cluster is available without it, and
     /// considers it down.
     fn silence(&self, report: &NodeReport) -> Option<Finding> {
-        // Leave out the error's own advice, because the finding has a remedy.
-        let why = report.status.as_ref().err()?.split("; start ").next()?;
+        let why = report.status.as_ref().err()?.without_advice();
         let name = report.name();
         let what = format!("{name} does not answer: {why}");
         match self.obstacle_at(&report.address) {

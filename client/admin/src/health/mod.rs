@@ -41,7 +41,7 @@ use quorate_transport::boxed;
 use quorate_client::router::{Cursors, Router};
 
 use crate::Operator;
-use crate::{ClusterStatus, NodeReport};
+use crate::{ClusterStatus, NoStatus, NodeReport};
 
 pub use observers::{Observer, ObserverState};
 pub use obstacle::Obstacle;
@@ -130,7 +130,7 @@ impl Health {
         }
         for node in view.iter().flat_map(|view| view.members.iter()) {
             if !found.nodes.iter().any(|report| report.node == Some(node)) {
-                let status = Err("no reachable process knows this node's address".to_owned());
+                let status = Err(NoStatus::NoAddress);
                 let node = Some(node);
                 let address = String::new();
                 found.nodes.push(NodeReport { node, address, status });

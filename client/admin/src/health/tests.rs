@@ -17,6 +17,13 @@ fn view(epoch: u64, coordinator: u32) -> View {
     View { epoch, coordinator, members }
 }
 
+fn no_listener() -> crate::NoStatus {
+    use quorate_transport::{CallError, ConnectError};
+    crate::NoStatus::Call(CallError::NotSent(ConnectError::NoListener {
+        address: "old:4747".to_owned(),
+    }))
+}
+
 fn node(id: u32, role: Role, known: Option<View>, index: u64) -> NodeReport {
     let position = EntryId::new(3, index);
     NodeReport {
@@ -198,7 +205,7 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
                 node = self::node(id, Role::Coordinator, None, 9);
             }
             if !answers {
-                node.status = Err("nobody listens there".to_owned());
+                node.status = Err(no_listener());
             }
             node
         });
@@ -233,14 +240,14 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
 
 #[test]
 fn a_dead_node_outside_the_view_is_down() {
-    let dead = NodeReport { status: Err("no answer".to_owned()), ..node(4, Role::Member, None, 0) };
+    let dead = NodeReport { status: Err(no_listener()), ..node(4, Role::Member, None, 0) };
     assert_eq!(health(Some(view(3, 1)), None, vec![dead]).nodes_json()[0]["role"], "down");
 }
 
 #[test]
 fn a_silent_address_that_the_cluster_does_not_know_is_not_a_learner() {
     let mut found = health(Some(view(3, 1)), None, Vec::new()).found;
-    found.silent.insert("old:4747".to_owned(), "no answer".to_owned());
+    found.silent.insert("old:4747".to_owned(), no_listener());
     let nodes = Health::of(found).nodes_json();
     let old = nodes.iter().find(|node| node["address"] == "old:4747").unwrap();
     assert_eq!(old["role"], "unknown");
@@ -252,8 +259,7 @@ fn from_outside(answering: &[u32]) -> ClusterStatus {
     let report = |id| {
         let role = if id == 1 { Role::Coordinator } else { Role::Member };
         let report = node(id, role, Some(view(3, 1)), 9);
-        let status =
-            if answering.contains(&id) { report.status } else { Err("no route".to_owned()) };
+        let status = if answering.contains(&id) { report.status } else { Err(no_listener()) };
         NodeReport { status, ..report }
     };
     let mut found = health(Some(view(3, 1)), None, [1, 2, 3].map(report).to_vec()).found;

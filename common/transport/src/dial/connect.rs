@@ -33,10 +33,7 @@ pub enum ConnectError {
         why: String,
     },
     /// No process is listening at the address.
-    #[error(
-        "nothing is listening at {address} (connection refused); start Quorate there, or check \
-         the address and the port"
-    )]
+    #[error("{}; start Quorate there, or check the address and the port", self.without_advice())]
     NoListener {
         /// The address.
         address: String,
@@ -75,9 +72,9 @@ pub enum ConnectError {
     /// A process other than the expected process responded. This does not prove that the expected process is dead,
     /// because it might have moved to another address.
     #[error(
-        "a different node is listening at {address}: its disk is {found}, not {expected}; start \
-         the expected node there with its own data directory, or move the other process to \
-         another address"
+        "{}; start the expected node there with its own data directory, or move the other process to \
+         another address",
+        self.without_advice()
     )]
     OtherDisk {
         /// The address.
@@ -108,6 +105,20 @@ fn serves(service: Service) -> &'static str {
 }
 
 impl ConnectError {
+    /// Returns the message without the advice to start a process, for a caller that gives its own advice.
+    #[must_use]
+    pub fn without_advice(&self) -> String {
+        match self {
+            Self::NoListener { address } => {
+                format!("nothing is listening at {address} (connection refused)")
+            }
+            Self::OtherDisk { address, expected, found } => format!(
+                "a different node is listening at {address}: its disk is {found}, not {expected}"
+            ),
+            other => other.to_string(),
+        }
+    }
+
     /// Returns whether a process responded and refused the connection. If so, retries fail until an operator
     /// intervenes.
     #[must_use]
