@@ -6,13 +6,11 @@
 //!
 //! * [`cluster`]: servers and nodes that are killed, paused, damaged and attacked under load.
 //! * [`network`]: clusters in network namespaces, with partitions and failing disks.
-//! * [`program`]: the command line, the gateways and the documents.
+//! * [`program`]: the command line, the gateways, and the examples in the documents.
 //! * [`archive`], [`mqtt`], [`sites`], [`shards`], [`ledger`]: the layers.
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 #![allow(clippy::print_stderr, reason = "the tests print measurements and logs")]
-
-mod source;
 
 mod cluster;
 mod network;

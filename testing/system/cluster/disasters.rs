@@ -18,7 +18,7 @@ use quorate_harness::{Fleet, Process, quorate, run_ok, stderr, stdout, succeeds,
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::source::root;
+use quorate_tidy::root;
 
 const MACHINE: &str = "quorate-certs/machine";
 

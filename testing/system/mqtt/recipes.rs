@@ -79,7 +79,7 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
 
 #[test]
 fn the_home_prints_what_its_page_shows() {
-    let root = crate::source::root();
+    let root = quorate_tidy::root();
     let programs = Path::new(quorate_harness::program()).parent().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut run = Command::new(root.join("examples/home/run"));

@@ -9,11 +9,10 @@
 //! * [`operations`]: the same operations in every front end; [`not_root`]: users with few permissions.
 //! * [`sync`]: `import` and `export` with a directory; [`purge`]: erasing old values.
 //! * [`events`]: events, headers and cursors.
-//! * [`documents`]: links, the table of contents, and quoted error messages.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
-//! * [`tidy`], [`layers`]: rules about the source text; [`frozen`]: the formats of the releases.
+//! * [`frozen`]: the formats of the releases.
 
 mod api;
 mod bench;
@@ -22,7 +21,6 @@ mod context;
 mod dashboard;
 mod data;
 mod demo;
-mod documents;
 mod etcd;
 mod events;
 mod everyday;
@@ -31,7 +29,6 @@ mod frozen;
 mod http;
 mod import;
 mod installing;
-mod layers;
 mod locks;
 mod machines;
 mod metrics;
@@ -44,7 +41,6 @@ mod recipes;
 mod secure;
 mod terminal;
 mod threads;
-mod tidy;
 mod trace;
 mod up;
 mod wrong_turns;

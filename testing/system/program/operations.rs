@@ -9,7 +9,7 @@ use quorate_harness::attacks::web::{call, get, json, post};
 use quorate_harness::{Fleet, Process, eventually, free_address, stderr};
 use serde_json::{Value as Json, json};
 
-use crate::source::root;
+use quorate_tidy::root;
 
 /// Each operation, and whether it can be part of a transaction. The name is that of the command, of the HTTP operation
 /// in the OpenAPI document, and of the Rust method.

@@ -13,7 +13,7 @@ use quorate_harness::{
 use serde_json::json;
 
 use super::{put, start};
-use crate::source::root;
+use quorate_tidy::root;
 
 fn example(path: &str) -> PathBuf {
     root().join("examples").join(path)

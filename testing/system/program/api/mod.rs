@@ -30,7 +30,7 @@ fn put(http: &str, key: &str, value: &str) -> u64 {
 fn the_openapi_document_in_the_repository_is_current() {
     let (_fleet, http) = start(&[]);
     let response = web::get(&http, "/v1/openapi.json", "");
-    let file = crate::source::root().join("docs/reference/openapi.json");
+    let file = quorate_tidy::root().join("docs/reference/openapi.json");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&file, web::body(&response)).unwrap();
     }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use quorate_protocol::since::PROTOCOL_VERSION;
 
 use super::{frozen_dir, is_to_freeze};
-use crate::source::{root, sources, without_comments};
+use quorate_tidy::{root, sources, without_comments};
 
 /// The folders with types that are sent or stored. A type may move between them.
 const FOLDERS: &[&str] = &[

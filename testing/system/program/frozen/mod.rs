@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use quorate_harness::{Detached, run_ok, succeeds};
 
-use crate::source::root;
+use quorate_tidy::root;
 
 /// The keys in every archive, as `list` prints them.
 const KEYS: &str = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";

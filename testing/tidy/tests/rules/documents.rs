@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 
-use crate::source::{files, root, sources};
+use quorate_tidy::{files, root, sources};
 
 fn pages(dir: &Path) -> Vec<PathBuf> {
     let mut found = files(dir);

@@ -15,7 +15,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::source::{root, sources, without_comments};
+use quorate_tidy::{root, sources, without_comments};
 
 /// Words that no core may contain.
 const IMPURE: &[&str] = &[
@@ -163,8 +163,12 @@ fn sibling_modules_import_in_one_direction() {
         }
     }
     assert!(uses.len() > 100, "only {} modules import others", uses.len());
-    // Repeatedly remove a module that imports none of the remaining modules, because such a module cannot be part of a
-    // cycle.
+    assert_no_cycle(uses);
+}
+
+/// `uses` has, for each part, the parts that it uses.
+pub(crate) fn assert_no_cycle(mut uses: BTreeMap<PathBuf, BTreeSet<PathBuf>>) {
+    // Repeatedly remove a part that uses none of the remaining parts, because such a part cannot be in a cycle.
     while let Some(last) =
         uses.keys().find(|it| uses[*it].iter().all(|used| !uses.contains_key(used)))
     {

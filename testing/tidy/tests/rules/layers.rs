@@ -1,12 +1,15 @@
-//! Checks that the core can be read and built without the layers.
+//! Checks that the core can be read and built without the layers, and that the top-level folders form no cycle.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::source::{files, root};
+use quorate_tidy::{files, root};
+
+use crate::code::assert_no_cycle;
 
 /// The folders whose crates may depend on a layer.
 const MAY_USE_LAYERS: &[&str] = &["cli", "layers", "testing"];
@@ -44,6 +47,28 @@ fn only_the_command_line_and_the_tests_depend_on_layers() {
         wrong.extend(used.map(|layer| format!("{} depends on {layer}", manifest.display())));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn top_level_folders_depend_in_one_direction() {
+    let mut all = manifests(&root());
+    all.retain(|manifest| *manifest != root().join("Cargo.toml"));
+    let folder_of = |manifest: &Path| -> PathBuf {
+        manifest.strip_prefix(root()).unwrap().iter().take(1).collect()
+    };
+    let mut uses: BTreeMap<PathBuf, BTreeSet<PathBuf>> = BTreeMap::new();
+    for manifest in &all {
+        let text = fs::read_to_string(manifest).unwrap();
+        let (_, dependencies) = text.split_once("[dependencies]").unwrap_or_default();
+        let lines = dependencies.lines().take_while(|line| !line.starts_with('['));
+        let names: Vec<_> = lines.filter_map(|line| line.split(['.', ' ']).next()).collect();
+        let used = all.iter().filter(|other| names.contains(&package_name(other).as_str()));
+        let folder = folder_of(manifest);
+        let others = used.map(|other| folder_of(other)).filter(|other| *other != folder);
+        uses.entry(folder.clone()).or_default().extend(others);
+    }
+    assert!(uses[Path::new("cli")].contains(Path::new("layers")), "{uses:?}");
+    assert_no_cycle(uses);
 }
 
 /// The numbers of the lines that mention a layer.

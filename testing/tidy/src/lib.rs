@@ -1,14 +1,18 @@
 //! The source files of the project, for the tests that read them as text.
+//!
+//! The tests of this crate check the layout, the imports and the links. They build none of Quorate's other crates.
+
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub(crate) fn root() -> PathBuf {
+pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Every Rust file below `dir`.
-pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
+pub fn sources(dir: &Path) -> Vec<PathBuf> {
     let mut found = files(dir);
     found.retain(|file| file.extension().is_some_and(|it| it == "rs"));
     assert!(!found.is_empty(), "no source below {}", dir.display());
@@ -16,7 +20,7 @@ pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Every file below `dir`, apart from build output, generated code and hidden folders.
-pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {
@@ -35,6 +39,6 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-pub(crate) fn without_comments(text: &str) -> Vec<&str> {
+pub fn without_comments(text: &str) -> Vec<&str> {
     text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect()
 }
