@@ -9,6 +9,18 @@ permissions:
   contents: read
 
 jobs:
+  # An advisory appears without any change of the code, so this is not a part of `.ci/long`.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create -qy -p "$RUNNER_TEMP/deny" -c conda-forge cargo-deny
+      - run: '"$RUNNER_TEMP/deny/bin/cargo-deny" --locked check advisories'
+
   long:
     runs-on: ubuntu-24.04
     container:
@@ -21,7 +33,8 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - spec seeds properties mutants
+          - spec seeds seeds-shards mutants
+          - seeds-mqtt seeds-ledger seeds-sites seeds-archive properties
           - power releases costs attacks
           - watches comparison sites shards api
           - network upgrade boot floating
