@@ -1,12 +1,6 @@
-//! The coordinator of Quorate. It orders every write, replicates it to the nodes, and answers reads from a state that a
-//! majority has confirmed.
+#![doc = include_str!("../README.md")]
 //!
-//! The server can appoint any node as coordinator. That node's process then runs a [`Core`] next to its own replica,
-//! which stores the log.
-//!
-//! The core is pure: `(now, event, own replica) -> effects`.
-//! It has no clock, socket, thread or randomness. The same events in the same order give the same
-//! effects: in production, in the golden scripts and in a simulation.
+//! The [`Core`] is pure: `(now, event, own replica) -> effects`.
 //!
 //! * [`event`]: the inputs, and the data that the core may read.
 //! * [`effect`]: the outputs.

@@ -1,4 +1,6 @@
-//! A node of Quorate: a durable log, the state in memory, heartbeats, and a coordinator that waits to be appointed.
+#![doc = include_str!("../README.md")]
+//!
+//! The modules, in reading order:
 //!
 //! * [`core`]: a node's decisions about promises, appends, applying entries, which nodes to suspect, and its vote. The
 //!   core is pure: it takes the time and events, and returns effects.
@@ -9,9 +11,7 @@
 //! * [`observer`]: a second, smaller driver, for a process that has the state but no vote.
 //! * [`shell`]: sockets, threads and files around either driver. The simulator builds without the shell.
 //!
-//! This crate deliberately leaves out elections and membership (the server decides those), the ordering of requests
-//! (the `coordinator` crate), and the execution of requests (the `store` crate). It has no process-wide state, so that
-//! one process may host several stores in the future.
+//! The crate has no process-wide state, so that one process may host several stores in the future.
 
 pub mod core;
 pub mod log;

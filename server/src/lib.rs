@@ -1,9 +1,4 @@
-//! The server of Quorate: the registry, which elects the coordinator.
-//!
-//! A cluster has one server with a well-known address, or three or five servers that act as one. Nodes register with
-//! the server and get an id, and clients ask it for the coordinator. When members report that the coordinator is
-//! silent, the server appoints another. Keys and values never pass through the server. While it is down, reads and
-//! writes continue, and only elections and membership changes wait.
+#![doc = include_str!("../README.md")]
 //!
 //! The modules, in reading order:
 //!

@@ -1,12 +1,6 @@
-//! Vector clocks, message stamps and Chrome traces, which record the happened-before order of events across machines.
+#![doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 //!
-//! The clocks of different machines disagree, so the timestamps in their logs cannot order their events. A *vector
-//! clock* solves this with one counter for each process. Every process counts its own events, and every message carries
-//! the sender's counters. The receiver keeps the higher value of each counter. Event A happened before event B if none
-//! of A's counters is higher than B's. If neither event happened before the other, the events are concurrent.
-//!
-//! This crate runs in every process: a [`Recorder`] logs sends, receipts and local events, and a [`ChromeTrace`]
-//! writes spans. The crate in `traces/viewer` reads them afterwards, and has an example of both.
+//! This crate is the recorder. A [`Recorder`] logs the events, and a [`ChromeTrace`] writes the spans.
 //!
 //! The modules, in reading order:
 //!

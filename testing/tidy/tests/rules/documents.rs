@@ -103,3 +103,18 @@ fn the_program_has_every_error_message_of_the_troubleshooting_page() {
     missing.retain(|fragment| !code.contains(fragment));
     assert!(missing.is_empty(), "{missing:#?}");
 }
+
+#[test]
+fn each_excerpt_of_the_tour_is_in_the_file_that_is_linked_before_it() {
+    let unindented = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let link = Regex::new(r"\]\(([^)]+\.rs)\)").unwrap();
+    let tour = fs::read_to_string(root().join("TOUR.md")).unwrap();
+    let pieces: Vec<_> = tour.split("```").collect();
+    assert!(pieces.len() > 20);
+    for stop in pieces.chunks_exact(2) {
+        let excerpt = stop[1].strip_prefix("rust\n").unwrap();
+        let file = &link.captures_iter(stop[0]).last().unwrap()[1];
+        let code = fs::read_to_string(root().join(file)).unwrap();
+        assert!(unindented(&code).contains(&unindented(excerpt)), "{file} lacks:\n{excerpt}");
+    }
+}
