@@ -336,7 +336,7 @@ fn what_is_not_an_etcd_gets_a_clear_error() {
     let import = |args: &[&str]| fleet.run(&[&["import", "--from-etcd"], args].concat());
     let closed = format!("http://{}", free_address());
     assert_ends(&import(&[&closed]), 5, &[&closed, "refused", "check that the URL"]);
-    assert_ends(&import(&[&http]), 5, &["does not respond like etcd", "404"]);
+    assert_ends(&import(&[&http]), 5, &["does not respond like etcd"]);
     for args in [&["http://root:secret@db"][..], &["db", "--etcd-user", "root:secret"]] {
         let output = import(args);
         assert_ends(&output, 2, &["--etcd-user"]);

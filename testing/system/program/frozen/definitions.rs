@@ -12,17 +12,8 @@ use super::{frozen_dir, is_to_freeze};
 use quorate_tidy::{root, sources, without_comments};
 
 /// The folders with types that are sent or stored. A type may move between them.
-const FOLDERS: &[&str] = &[
-    "common",
-    "server",
-    "node",
-    "client",
-    "admin",
-    "layers",
-    "traces/recorder",
-    "commands",
-    "cli",
-];
+const FOLDERS: &[&str] =
+    &["common", "server", "node", "client", "layers", "traces/recorder", "cli-support", "cli"];
 
 const RULE: &str = "A message or a file format has changed. See \"Change a message or a file format\" in CONTRIBUTING.md.";
 
