@@ -44,7 +44,7 @@ fn the_table_names_only_parts_and_paths_that_exist() {
     let all = parts(&["--all"]);
     assert!(all.is_subset(&words(".ci/long", r"(?m)^([\w-]+)\(\) \{")));
     let mut named = words(".ci/parts", r#"\) echo "?([^";]*)"? ;;"#);
-    named.extend(words(".ci/parts", r#"(?m)^\w+="([^"]*)""#));
+    named.extend(words(".ci/parts", r#"(?m)^\w+="([\w\s-]*)""#));
     named.retain(|part| !part.starts_with('$'));
     assert_eq!(named, all);
     for pattern in words(".ci/parts", r"(?m)^    ([^ ][^)\n]*)\) (?:echo .*)?;;$") {
