@@ -10,6 +10,7 @@ use quorate_mqtt::devices::fixed_prefix;
 use crate::args::{self, SettingsCommand};
 use quorate_cli_io::args::Format;
 use quorate_cli_io::connect::ClusterTarget;
+use quorate_cli_io::data::words::quote_for_shell;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{Terminal, print_data, table};
 
@@ -67,13 +68,24 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
              different prefix requires a new cluster"
         )));
     }
-    let Some(status) = client.shard_status(timeout).await? else { return Ok(()) };
-    let owners = status.map.split(&Range::prefix(&wanted.into()));
+    let first = client.shard(ShardId::FIRST).unwrap_or_else(|_| client.clone());
+    let Some(status) = first.shard_status(timeout).await? else { return Ok(()) };
+    let keys = Range::prefix(&wanted.into());
+    let mut moving = status.order.iter().chain(&status.outgoing);
+    if let Some((_, to)) = moving.find(|(range, _)| range.overlaps(&keys)) {
+        let why = format!("keys with the prefix '{wanted}' are being moved to {to}");
+        return Err(Failure::refused(why)
+            .hint("the MQTT broker runs only on shard 1; choose another prefix"));
+    }
+    let owners = status.map.split(&keys);
     match owners.iter().find(|(_, owner)| *owner != ShardId::FIRST) {
         Some((_, owner)) => Err(Failure::refused(format!(
             "{owner} owns keys with the prefix '{wanted}', but the MQTT broker runs only on shard 1"
         ))
-        .hint("move those keys to shard 1 with `quorate shard move 1`, or choose another prefix")),
+        .hint(format!(
+            "move those keys with `quorate shard move 1 --prefix={}`, or choose another prefix",
+            quote_for_shell(wanted)
+        ))),
         None => Ok(()),
     }
 }

@@ -132,6 +132,7 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     let moving = begin(&cluster);
     assert_eq!(column(&cluster, "state"), json!(["moving", "serves", "down"]));
     expect(&run(&cluster, "shard move 2 --prefix a/00"), 3, "shard 1 is moving a/* to shard 2");
+    expect(&run(&cluster, "settings set mqtt_prefix a/z/"), 3, "are being moved to shard 2");
     kill_process(Pid::from_child(&moving), Signal::INT).unwrap();
     expect(&moving.wait_with_output().unwrap(), 5, "the same command moves the remaining keys");
     assert_eq!(column(&cluster, "move")[0], Json::Null);

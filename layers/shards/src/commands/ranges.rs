@@ -75,9 +75,14 @@ pub(super) fn show(range: &Range) -> String {
 
 /// Formats a range as the options of `shard move`.
 pub(super) fn options(range: &Range) -> String {
-    let word = |key: &Key| quote_for_shell(&String::from_utf8_lossy(key.as_bytes()));
-    let to = range.end().map(|end| format!(" --to {}", word(&end)));
-    format!("--from {}{}", word(range.first()), to.unwrap_or_default())
+    let option = |name: &str, key: &Key| {
+        let text = String::from_utf8_lossy(key.as_bytes());
+        // After a space, such a key would be taken for an option.
+        let separator = if text.starts_with('-') { '=' } else { ' ' };
+        format!("--{name}{separator}{}", quote_for_shell(&text))
+    };
+    let to = range.end().map(|end| format!(" {}", option("to", &end)));
+    option("from", range.first()) + &to.unwrap_or_default()
 }
 
 pub(super) fn show_all(ranges: &[Range]) -> String {
