@@ -122,6 +122,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             client(&operator.connect, upgrade::finish(&operator))
         }
         Command::Purge(args) => client(&args.operator.connect, admin::purge::purge(&args)),
+        Command::Init(args) => client(&args.operator.connect.clone(), recover::init(args)),
         Command::Recover(args) => client(&args.operator.connect.clone(), recover::recover(args)),
         Command::Settings(args) => client(&args.connect.clone(), settings::settings(args)),
     }

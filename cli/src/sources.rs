@@ -225,9 +225,12 @@ impl DataFiles for RemoteFiles {
     }
 }
 
-/// Reads a whole backup as the state of a cluster. Of several shards, it keeps only the users and the settings. Also
-/// returns when the backup was made.
-pub(crate) fn read_backup(name: &str) -> Result<(SavedState, Option<Timestamp>), Failure> {
+/// Reads a whole backup as the state of a cluster. Of several shards, it keeps only the users and the settings, and only
+/// if `all_shards_lost`. Also returns when the backup was made.
+pub(crate) fn read_backup(
+    name: &str,
+    all_shards_lost: bool,
+) -> Result<(SavedState, Option<Timestamp>), Failure> {
     let (opened, file) = open(Path::new(name))?;
     let mut reader = BackupReader::new(BufReader::new(&opened));
     io::Seek::rewind(&mut &opened).map_err(Failure::cannot("read the backup"))?;
@@ -256,6 +259,16 @@ pub(crate) fn read_backup(name: &str) -> Result<(SavedState, Option<Timestamp>),
         return Err(refused("has no users and no settings".to_owned()));
     }
     if matches!(reader.as_of(), AsOf::Shards(_)) {
+        if !all_shards_lost {
+            return Err(Failure::refused(format!(
+                "nothing was changed: {shown} is a backup of several shards, and a cluster made from it would answer \
+                 for the keys of all of them"
+            ))
+            .hint(
+                "to repair one shard, see docs/runbooks/shard-lost.md. Only if no other shard will run again, or in a \
+                 test, add --all-shards-lost",
+            ));
+        }
         print_message(&format!(
             "{shown} is a backup of several shards, so the new cluster starts WITHOUT its keys. Add the other \
              shards afterwards, and run `quorate import {shown}`."

@@ -50,7 +50,7 @@ impl RunningMachine {
     }
 
     /// Blocks until the machine ends by itself, because it has failed or was removed from its cluster. After
-    /// [`Error::Restart`], which `quorate recover` causes, start the machine again.
+    /// [`Error::Restart`], which `quorate init` and `quorate recover` cause, start the machine again.
     pub fn wait(self) -> Result<(), Error> {
         join(self.thread)
     }

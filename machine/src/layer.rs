@@ -7,6 +7,7 @@ use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_http::Extension;
 use quorate_process::{Error, Process};
+use quorate_protocol::rpc::recovery::ArchiveContents;
 use quorate_transport::relay::forward::Relay;
 use quorate_transport::{KnownCluster, OwnNode};
 use tokio::sync::watch;
@@ -29,8 +30,7 @@ pub trait Layer: Send {
 #[derive(Clone, Debug)]
 pub struct ArchiveState {
     pub address: String,
-    /// What the machine waits for before it founds an empty cluster. `None` once the archive is known to be empty.
-    pub obstacle: watch::Receiver<Option<String>>,
+    pub contents: watch::Receiver<ArchiveContents>,
 }
 
 /// A machine that is starting.

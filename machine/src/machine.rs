@@ -28,8 +28,8 @@ pub struct Machine {
     pub address: String,
     /// The address on which the server listens, if it differs from `address`.
     pub listen: Option<String>,
-    /// The machines that form the registry of a new cluster. Once the cluster exists, the list is only used to find the
-    /// other machines.
+    /// The machines from which `quorate init` forms the registry. Once the cluster exists, the list is only used to find
+    /// the other machines. Without a list and without TLS, a machine on loopback is a *trial*, and founds its own cluster.
     pub cluster: Vec<String>,
     pub data: PathBuf,
     /// Vote in the registry, and keep no data.
@@ -45,12 +45,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Returns the configuration for a single-machine cluster, without gateways and layers. The machine uses the port
-    /// of `address` and the next port.
+    /// Returns the configuration for a single machine, without gateways and layers. The machine uses the port of
+    /// `address` and the next port. Unless `address` is on loopback, it waits for `quorate init`.
     pub fn new(address: &str, data: impl Into<PathBuf>) -> Self {
         let address = with_port(address, DEFAULT_PORT);
         Self {
-            cluster: vec![address.clone()],
+            cluster: Vec::new(),
             address,
             listen: None,
             data: data.into(),
@@ -94,7 +94,8 @@ impl Machine {
             server: Some(address.clone()),
             node: own_node.clone(),
             configured: cluster.clone(),
-            archive: archive.as_ref().map(|it| it.address.clone()),
+            archive: archive.clone(),
+            alphanumeric: self.alphanumeric,
         };
         let keeper = Keeper::start(&process, home, roles)?;
         let cluster = keeper.addresses();
@@ -118,7 +119,9 @@ impl Machine {
             relay: relay.clone(),
             keeper: Some(keeper.inbox()),
             has_retired_data: keeper.has_retired_data(),
-            obstacle: archive.map(|it| it.obstacle),
+            is_trial: keeper.is_trial(),
+            archive: archive.map(|it| it.contents),
+            is_called: keeper.is_called(),
         };
         // `deploy/systemd/quorate-restart` reads the address from this text.
         process.set_status(&format!("at {address}"));
@@ -142,7 +145,7 @@ impl Machine {
             relay,
             keeper,
         };
-        // Open both ports before the server may create a cluster.
+        // Open both ports before the server may found a cluster.
         let node_port = Port::open(&node_listen, "--listen")?;
         let (server, server_ended) = ServerThread::start(&process, &config, port)?;
         process.say(&format!(

@@ -90,6 +90,7 @@ pub(crate) fn run(
         relay,
         keeper,
     } = placement;
+    let archive = options.archive().map(|it| it.contents);
     // Also allow the machines' own host names, because the operator chose those too.
     let own_names = servers.iter().chain([&address]).chain(&public_address);
     let mut hosts = options.http_hosts;
@@ -129,6 +130,7 @@ pub(crate) fn run(
         may_be_shard: added.may_be_shard || is_observer,
         relay,
         keeper: Some(keeper.inbox()),
+        archive,
     };
     let is_leaving = keeper.is_leaving();
     process.serve(if is_observer { "observer" } else { "node" }, port.bound, |stop| {

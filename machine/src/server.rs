@@ -5,15 +5,11 @@ use std::thread::JoinHandle;
 use quorate_process::port::Port;
 use quorate_process::{Error, Process};
 use quorate_server::{Config, Server};
-use quorate_transport::listen::recording;
 use tokio::sync::oneshot;
 
 /// Runs a server as the only role of this process.
 pub(crate) fn run_alone(mut process: Process, config: &Config, port: Port) -> Result<(), Error> {
     let server = open(config)?;
-    if let Some(cluster) = server.cluster() {
-        recording::set_name(None, &cluster.to_string());
-    }
     process.serve("server", port.bound, |stop| run(server, port, stop))
 }
 

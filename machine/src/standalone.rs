@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
+use quorate_process::port::loopback_for_wildcard;
 use quorate_process::{Error, Options, Process, ProcessMode, Role};
 use quorate_protocol::access::Principal;
 use quorate_transport::{Credentials, KnownCluster};
@@ -15,14 +16,15 @@ use crate::{relay, server};
 #[derive(Debug)]
 pub struct Server {
     pub listen: String,
-    /// The address to advertise to other processes. The default is the listening address.
+    /// The address to advertise to other processes. The default is the listening address, or loopback for a wildcard.
     pub address: Option<String>,
-    /// The servers of a new cluster, including this one. Empty if this is the only one.
+    /// The servers of a new cluster, including this one. Without a list and without TLS, a server on loopback is a
+    /// *trial*, and founds its own cluster.
     pub cluster: Vec<String>,
     pub data: PathBuf,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
-    /// The number of nodes for which a new cluster waits before it accepts requests.
+    /// The number of nodes for which a trial waits before it accepts requests.
     pub first_nodes: usize,
     /// Connect clients to the other processes of the cluster, so that they need only this address.
     pub relay: bool,
@@ -37,10 +39,14 @@ impl Server {
         let known_as = address.clone().unwrap_or_else(|| listen.clone());
         let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
-        let address = address.unwrap_or_else(|| port.bound.to_string());
+        let address = address.unwrap_or_else(|| loopback_for_wildcard(port.bound).to_string());
         let home = Home { dir: data.clone(), layout: Layout::Server };
-        let roles =
-            Roles { server: Some(address.clone()), configured: cluster, ..Roles::default() };
+        let roles = Roles {
+            server: Some(address.clone()),
+            configured: cluster,
+            alphanumeric,
+            ..Roles::default()
+        };
         let keeper = Keeper::start(&process, home, roles)?;
         let cluster = keeper.addresses();
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
@@ -60,7 +66,9 @@ impl Server {
             relay,
             keeper: Some(keeper.inbox()),
             has_retired_data: keeper.has_retired_data(),
-            obstacle: None,
+            is_trial: keeper.is_trial(),
+            archive: None,
+            is_called: keeper.is_called(),
         };
         server::run_alone(process, &config, port)
     }
@@ -98,9 +106,9 @@ impl Node {
         let (mut process, port) = Process::start(&role, mode, options, address_of)?;
         let address = address_of(port.bound)?;
         let home = Home { dir: data.clone(), layout: Layout::Node };
-        let archive = node.archive().map(|it| it.address);
+        let archive = node.archive();
         let roles =
-            Roles { server: None, node: Some(address.clone()), configured: servers, archive };
+            Roles { node: Some(address.clone()), configured: servers, archive, ..Roles::default() };
         let keeper = Keeper::start(&process, home, roles)?;
         let servers = keeper.addresses();
         let relay =

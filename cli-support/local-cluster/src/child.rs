@@ -47,13 +47,7 @@ pub(crate) fn start(
     let stderr = open_log(&log);
     let stderr = stderr.map_err(Failure::cannot(format!("write the log {}", log.display())))?;
     command.arg("--announce").stdout(Stdio::piped()).stderr(stderr);
-    for (name, _) in std::env::vars_os() {
-        // Variables such as QUORATE_DATA are meant for `quorate up` itself. Child processes are configured with flags
-        // instead.
-        if name.to_string_lossy().starts_with("QUORATE_") {
-            command.env_remove(name);
-        }
-    }
+    clear_options(&mut command);
     if detached {
         command.arg("--own-session").stdin(Stdio::null());
     } else {
@@ -71,6 +65,15 @@ pub(crate) fn start(
             let _ = started.child.kill();
             let _ = started.child.wait();
             Err(started.failed(&why))
+        }
+    }
+}
+
+/// Removes variables such as `QUORATE_DATA`, which are meant for `quorate up` itself. Children get flags instead.
+pub(crate) fn clear_options(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("QUORATE_") {
+            command.env_remove(name);
         }
     }
 }

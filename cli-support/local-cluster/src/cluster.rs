@@ -17,7 +17,7 @@ use quorate_transport::boxed;
 use super::child::{self, ChildProcess};
 use super::ports;
 use quorate_cli_io::address::{ETCD_PORT, MQTT_PORT};
-use quorate_cli_io::exit::Failure;
+use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::local::process::{POLL_INTERVAL, Process};
 use quorate_cli_io::local::runtime::{MachineEntry, RuntimeFile};
 use quorate_cli_io::output::print_message;
@@ -38,6 +38,9 @@ pub const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 pub const SCRATCH_PREFIX: &str = "quorate-";
 
 const ADDRESSES_FILE: &str = "addresses.json";
+
+/// This file exists once the cluster has been founded. Empty machines have then lost their data.
+const FOUNDED_FILE: &str = "founded";
 
 /// A cluster that runs, or is being started or stopped.
 #[derive(Debug)]
@@ -89,10 +92,40 @@ impl Cluster {
         };
         self.runtime.servers = addresses.values().take(registry_members).cloned().collect();
         self.runtime.write(&self.dir)?;
+        if self.runtime.trace.is_some() && !self.files().join(FOUNDED_FILE).exists() {
+            // The founding restarts the machines, which would give each one a second lane in the timeline.
+            let trace = self.runtime.trace.take();
+            let founded = async {
+                self.start_machines(&addresses, alphanumeric)?;
+                self.found().await
+            };
+            let founded = founded.await;
+            self.runtime.trace = trace;
+            founded?;
+            self.kill_started();
+        }
+        let mut failed = self.start_machines(&addresses, alphanumeric)?;
+        self.found().await?;
+        let client = Router::open(self.runtime.addresses(), Credentials::default())?;
+        for slot in self.runtime.nodes.iter().map(|node| node.slot).collect::<Vec<_>>() {
+            if let Err(failure) = self.wait_registered(&client, slot).await {
+                failed.push(failure);
+            }
+        }
+        self.report_failed(failed)?;
+        Ok(client)
+    }
+
+    /// Starts a machine at each address. Returns the failures of those that have run before.
+    fn start_machines(
+        &mut self,
+        addresses: &BTreeMap<u32, String>,
+        alphanumeric: bool,
+    ) -> Result<Vec<Failure>, Failure> {
         let mut failed = Vec::new();
         for (slot, server) in addresses {
             let was_here = self.files().join(format!("node-{slot}")).is_dir();
-            match self.start_machine(slot, &server, None, alphanumeric) {
+            match self.start_machine(*slot, server, None, alphanumeric) {
                 Ok(()) => {}
                 Err(failure) if was_here => failed.push(failure),
                 Err(failure) => return Err(failure),
@@ -103,14 +136,39 @@ impl Cluster {
         if self.started.is_empty() {
             self.report_failed(std::mem::take(&mut failed))?;
         }
-        let client = Router::open(self.runtime.addresses(), Credentials::default())?;
-        for slot in self.runtime.nodes.iter().map(|node| node.slot).collect::<Vec<_>>() {
-            if let Err(failure) = self.wait_registered(&client, slot).await {
-                failed.push(failure);
-            }
+        Ok(failed)
+    }
+
+    fn kill_started(&mut self) {
+        for mut started in self.started.drain(..) {
+            // The machine may have exited already.
+            drop(started.child.kill());
+            drop(started.child.wait());
         }
-        self.report_failed(failed)?;
-        Ok(client)
+        self.dashboards.clear();
+    }
+
+    /// Runs `quorate init`, unless the directory records that the cluster has been founded.
+    async fn found(&mut self) -> Result<(), Failure> {
+        let founded = self.files().join(FOUNDED_FILE);
+        if founded.exists() {
+            return Ok(());
+        }
+        let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
+        let mut init = Command::new(program);
+        init.args(["init", "--server", &self.runtime.servers.join(",")]);
+        child::clear_options(&mut init);
+        let output = tokio::task::spawn_blocking(move || init.output()).await;
+        let output = output.expect("running a program does not panic");
+        let output = output.map_err(Failure::cannot("run `quorate init`"))?;
+        // A refusal means that the machines have data, so an earlier run has succeeded.
+        if !output.status.success() && output.status.code() != Some(Code::Refused as i32) {
+            self.started.iter_mut().try_for_each(ChildProcess::check)?;
+            let why = String::from_utf8_lossy(&output.stderr);
+            return Err(Failure::unavailable(format!("cannot found the cluster: {}", why.trim())));
+        }
+        std::fs::write(&founded, "")
+            .map_err(Failure::cannot(format!("write {}", founded.display())))
     }
 
     /// The address of each machine, by slot.

@@ -140,9 +140,9 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             server(it).copies = 1;
         }
         "unknown_address" => {
-            drop(it.silent.insert("old:4747".to_owned(), quorate_admin::NoStatus::NoAddress))
+            drop(it.silent.insert("old:4747".to_owned(), quorate_admin::NoStatus::NoAddress));
         }
-        "alone_in_list" => it.alone_in_list.push(address(1, 4747)),
+        "alone_in_list" => it.trials.push(address(1, 4747)),
         "not_in_registry" => server(it).listed.push(address(4, 4747)),
         "zone_has_majority" => {
             server(it).zones = [1, 2, 3].map(|id| (address(id, 4747), "a".to_owned())).to_vec();
@@ -174,7 +174,8 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             it.nodes = vec![NodeReport { node: id, address: address(9, 4748), status }];
             it.server = Err(NoServer::OnlyObservers);
         }
-        code if code.starts_with("shard") && code != "shard_suspended" => {}
+        code if code.starts_with("shard")
+            && !matches!(code, "shard_suspended" | "shard_displaced") => {}
         _ => node(it).findings.push(kind.found("something is wrong")),
     }
 }

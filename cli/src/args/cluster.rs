@@ -131,6 +131,18 @@ fn parse_machine(text: &str) -> Result<MachineName, String> {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Init {
+    /// A machine of the new cluster, and any nodes that run as separate processes. The other machines are taken from its
+    /// --cluster list [default: the machine at --server]
+    #[arg(value_name = "MACHINE", value_delimiter = ',')]
+    pub(crate) machines: Vec<String>,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+    #[command(flatten)]
+    pub(crate) operator: OperatorArgs,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct Recover {
     /// The machines of the new cluster. Name every machine of the old cluster, even lost ones. Only these are changed
     /// [default: the addresses in --server]
@@ -149,6 +161,9 @@ pub(crate) struct Recover {
     /// Give up the cluster with this id, although it is available or could become so. Can be repeated
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) force: Vec<ClusterId>,
+    /// Accept a backup of several shards in --from, because none of them will run again
+    #[arg(long, requires = "from")]
+    pub(crate) all_shards_lost: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -166,9 +181,9 @@ pub(crate) struct Recover {
 
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
-    /// The initial registry members of a new cluster: one, three or five machines. The cluster is available while a
-    /// majority of them is running. After the cluster is created, the list is used only to find the other machines;
-    /// change the membership with `quorate machine add` [default: a single machine at 127.0.0.1:4747]
+    /// The machines from which `quorate init` founds a cluster: one, three or five. The cluster is available while a
+    /// majority of them is running. Afterwards, the list is used only to find the other machines; change the membership
+    /// with `quorate machine add` [default: a single machine at 127.0.0.1:4747, which needs no `init` without --tls]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
     /// Use DNS discovery: --cluster is a single DNS name that resolves to the addresses of all machines. A new machine
@@ -219,14 +234,15 @@ pub(crate) struct Server {
     /// The address to listen on
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:4747")]
     pub(crate) listen: String,
-    /// The servers of a new cluster, including this server: one, three or five. The registry is available while a
-    /// majority of them is running [default: only this server]
+    /// The servers from which `quorate init` founds a cluster, including this server: one, three or five. The registry is
+    /// available while a majority of them is running [default: only this server, which needs no `init` on loopback without
+    /// --tls]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
     /// The data directory of the server
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-server")]
     pub(crate) data: PathBuf,
-    /// When creating a cluster, accept requests only after this many nodes have joined
+    /// When founding a cluster without `quorate init`, accept requests only after this many nodes have joined
     #[arg(long, env = "QUORATE_NODES", value_name = "N", default_value = "1")]
     #[arg(value_parser = value_parser!(u8).range(1..=15))]
     pub(crate) nodes: u8,

@@ -19,10 +19,10 @@ const EVERYDAY: [(&str, &str); 16] = [
     ("lock", "Run a command while holding a distributed lock"),
     ("sleep", "Pause for the given time"),
     ("serve", "Run one machine of a cluster: a server and a node"),
+    ("init", "Found a cluster on machines that have just started"),
     ("server", "Run only a server, which appoints the coordinator"),
     ("node", "Run only a node, which stores the data"),
     ("status", "Show the health of the cluster"),
-    ("backup", "Save all data to a file"),
     ("recover", "Recover from a disaster, with the best data that is left"),
 ];
 
@@ -39,7 +39,7 @@ pub(super) const GROUPS: [(&str, &str); 8] = [
     ("Backup, recovery and export", "backup verify recover export import sink"),
     (
         "Running a cluster",
-        "serve server node observe ready status doctor settings machine shard upgrade",
+        "serve init server node observe ready status doctor settings machine shard upgrade",
     ),
     ("Byzantine fault tolerance", "ledger"),
     (

@@ -43,7 +43,7 @@ pub(crate) use at::At;
 pub(crate) use backup::{Backup, EtcdArgs, Export, Import};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Recover, Serve, Server,
+    Init, MachineCommand, Node, NodeOptions, Observe, Purge, Ready, Recover, Serve, Server,
     UpgradeCommand,
 };
 pub(crate) use data::{
@@ -172,6 +172,18 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
+    /// Found a new cluster on machines that are running with empty disks
+    ///
+    /// Run this once, by hand, after you have started all machines in --cluster. It waits 15 s for them, or --timeout. It refuses if it finds any sign of an earlier
+    /// cluster, and can be run again after an interruption. With TLS, it needs the certificate of root or of a machine, and
+    /// switches access control on.
+    ///
+    /// Never run it automatically. If a cluster loses all its disks, that would replace it with an empty one; use `quorate
+    /// recover` then.
+    #[command(
+        after_help = "Examples:\n  quorate init 10.0.0.1 --tls quorate-certs/root\n  quorate init --server 10.0.0.1 10.0.0.2:4748 10.0.0.3:4748"
+    )]
+    Init(Init),
     /// Recover from any disaster: found a new cluster on these machines, from the best data that is left
     ///
     /// Use this when a majority of the disks is permanently lost, or to bring back a backup. First start the machines as
@@ -438,7 +450,7 @@ mod tests {
                             status position-key via observer shard into replaces name \
                             dry-run batches missing-only check check-interval also keep \
                             connections sessions subscriptions quota purge prune off partial save drop-outdated \
-                            delete-retired to-etcd overwrite";
+                            delete-retired all-shards-lost to-etcd overwrite";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

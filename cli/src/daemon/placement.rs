@@ -13,7 +13,7 @@ use quorate_cli_io::output::print_message;
 use quorate_cli_io::process::block_on;
 use quorate_cli_io::signals::Signals;
 use quorate_client::DEFAULT_PORT;
-use quorate_process::port::is_loopback;
+use quorate_process::port::loopback_for_wildcard;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::units::counted;
 use rustix::process::Signal;
@@ -74,22 +74,12 @@ pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Fail
     })
 }
 
-/// Returns the `--cluster` list. Without that option, returns this machine's loopback address, so that it forms a
-/// single-machine cluster.
+/// Returns the `--cluster` list.
 fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
-    if !args.cluster.is_empty() {
-        return registry_members(&args.cluster);
+    if args.cluster.is_empty() && args.witness {
+        return Err(Failure::usage("a witness needs other machines; list them all in --cluster"));
     }
-    let own = server_address(args.listen.as_deref().unwrap_or("127.0.0.1"))?;
-    // These options suggest that the machine should join others, so it must not bootstrap a new cluster.
-    if !is_loopback(&own) || args.process.advertise.is_some() || args.witness {
-        return Err(Failure::usage(
-            "without --cluster, this process runs as a single machine on loopback; to make it \
-             reachable from other machines, list the cluster's machines in --cluster, even if this is \
-             the only one",
-        ));
-    }
-    Ok(vec![own])
+    registry_members(&args.cluster)
 }
 
 type Resolve<'a> = &'a dyn Fn(&str) -> Vec<SocketAddr>;
@@ -114,6 +104,12 @@ fn place(args: &Serve, listed: &[String], resolve: Resolve<'_>) -> Result<Placem
     let address = match (&args.process.advertise, listen.clone().filter(|at| !is_wildcard(at))) {
         (Some(given), _) => server_address(given)?,
         (None, Some(given)) => given,
+        (None, None) if cluster.is_empty() => {
+            match listen.as_deref().and_then(|at| at.parse().ok()) {
+                Some(wildcard) => loopback_for_wildcard(wildcard).to_string(),
+                None => server_address("127.0.0.1")?,
+            }
+        }
         (None, None) => find_own(&cluster, is_new, resolve)?,
     };
     let listen = listen.unwrap_or_else(|| with_port(&address, DEFAULT_PORT));
@@ -159,7 +155,7 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
         found.iter().filter(|(_, addresses)| addresses.iter().any(is_local)).collect();
     match own[..] {
         [] => {}
-        // If the name also resolves to other machines, each of them would bootstrap a separate cluster.
+        // If the name also resolves to other machines, they would all call themselves by it.
         [(name, addresses)] if is_new && !addresses.iter().all(is_local) => {
             return Err(Failure::usage(format!(
                 "{name} also resolves to addresses of other machines; if this name resolves to \
@@ -255,11 +251,10 @@ mod tests {
 
     #[test]
     fn without_a_list_a_machine_stays_on_loopback() {
-        assert_eq!(own(""), "127.0.0.1:4747 of 1");
-        assert_eq!(own("--listen 127.0.0.1:5000"), "127.0.0.1:5000 of 1");
-        for line in ["--listen 0.0.0.0", "--advertise db", "--witness"] {
-            assert!(own(line).contains("--cluster"), "{line}");
-        }
+        assert_eq!(own(""), "127.0.0.1:4747 of 0");
+        assert_eq!(own("--listen 127.0.0.1:5000"), "127.0.0.1:5000 of 0");
+        assert_eq!(own("--listen 0.0.0.0:5000"), "127.0.0.1:5000 of 0");
+        assert!(own("--witness").contains("--cluster"));
     }
 
     #[test]

@@ -186,10 +186,13 @@ impl<'a> Registry<'a> {
                  `quorate status`"
             )));
         }
+        // The machine's node may not have registered yet. A witness has none.
+        let beside = node_beside(address).unwrap_or_default();
+        let has_node = Operator::new(&self.client).status_of(&beside, STATUS_TIMEOUT).await.is_ok();
         let is_member = |status: &ServerStatus| {
             let members = status.active.as_ref().map(|view| &view.members);
             let node = status.nodes.beside(address).iter().last();
-            node.is_none_or(|node| members.is_some_and(|members| members.contains(node)))
+            node.map_or(!has_node, |node| members.is_some_and(|members| members.contains(node)))
         };
         self.progress.message(&match self.wait_until(is_member).await {
             true => format!("{address} is now a registry member"),

@@ -40,8 +40,8 @@ pub struct ClusterStatus {
     /// The address and status of a server, preferably the leader, or the reason why there is none. The status's
     /// `listed`, `zones` and `findings` are merged from all responding servers.
     pub server: Result<(String, ServerStatus), NoServer>,
-    /// The responding servers whose `--cluster` list contains no other server.
-    pub alone_in_list: Vec<String>,
+    /// The responding servers that found a cluster by themselves if their disk is empty.
+    pub trials: Vec<String>,
     /// The servers that answered and have no registry on their disk.
     pub without_registry: Vec<String>,
     /// The addresses at which a process is running but the connection was rejected, for example because a certificate
@@ -64,7 +64,7 @@ impl Default for ClusterStatus {
         Self {
             cluster: None,
             server: Err(NoServer::OnlyNodes),
-            alone_in_list: Vec::new(),
+            trials: Vec::new(),
             without_registry: Vec::new(),
             rejected: Vec::new(),
             nodes: Vec::new(),
@@ -195,9 +195,8 @@ impl<'a> Operator<'a> {
             .extend(nodes.into_iter().map(|(address, why)| (address, Err(NoStatus::Call(why)))));
 
         let is_outside = !self.links().is_machine() && is_outside(&given, &servers, &named);
-        let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
-        let alone = servers.iter().map(|(_, status)| status).filter(is_alone);
-        let alone_in_list = alone.map(|status| status.address.clone()).collect();
+        let trials = servers.iter().filter(|(_, status)| status.is_trial);
+        let trials = trials.map(|(_, status)| status.address.clone()).collect();
         let is_observer = |it: &NodeStatus| it.role == Role::Observer;
         let only_observers = statuses.values().all(|it| it.as_ref().is_ok_and(is_observer));
         let server = merge(servers, &silent).ok_or_else(|| match silent.is_empty() {
@@ -208,13 +207,13 @@ impl<'a> Operator<'a> {
         let silent =
             silent.into_iter().map(|(address, why)| (address, NoStatus::Call(why))).collect();
         let cluster = match &server {
-            Ok((_, status)) => Some(status.cluster),
+            Ok((_, status)) => Some(status.cluster).filter(|it| *it != ClusterId::default()),
             Err(_) => statuses.values().flatten().find_map(|status| status.cluster),
         };
         ClusterStatus {
             cluster,
             server,
-            alone_in_list,
+            trials,
             without_registry,
             rejected,
             nodes: report(statuses, &named),
@@ -464,8 +463,7 @@ impl Stub for Leader<'_> {
             }
             Err(Some(error)) => OperatorError::Unavailable { why: error.to_string() },
             Err(None) if operator.links().cluster() == ClusterId::default() => {
-                let why = "none of the given servers has a registry; specify a registry member with \
-                    --server";
+                let why = "the given servers are empty; specify a machine of the cluster with --server, or see `quorate status`";
                 OperatorError::Unavailable { why: why.to_owned() }
             }
             Err(None) => {

@@ -104,8 +104,10 @@ pub async fn site_of(client: &Router, timeout: Duration) -> Result<Site, AdminEr
     let found = Operator::new(client).status(timeout).await.server;
     let (_, server) = found.map_err(|why| Error::Unavailable { why: why.to_string() })?;
     if server.is_leaderless() {
-        let why = "the registry has no leader, so the addresses of its machines are unknown";
-        return Err(Error::Unavailable { why: why.to_owned() }.into());
+        let what = server.waiting_for.unwrap_or_default();
+        let why =
+            format!("the registry at {} has no leader, and is waiting for {what}", server.address);
+        return Err(Error::Unavailable { why }.into());
     }
     let registry_members = server.servers.iter().map(|member| member.address.clone());
     let public = server.nodes.values().filter_map(|node| node.public_address.clone());

@@ -1,8 +1,8 @@
-//! Builds the first state of a recovered cluster, from another state or from the keys of a backup.
+//! Builds the first state of a cluster: from nothing, from another state, or from the keys of a backup.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::access::{Name, SystemKey};
+use quorate_protocol::access::{AccessChange, Name};
 use quorate_protocol::command::{Item, Range};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, Index, LeaseId, Revision};
@@ -34,11 +34,8 @@ impl Store {
     /// Describes this state as the committed and intact state of `cluster`.
     #[must_use]
     pub fn summary(&self, cluster: ClusterId) -> StateSummary {
-        // The coordinator of a new cluster may raise the version by itself.
-        let own_writes = self.records.get(&SystemKey::StateMachineVersion.key()).is_some();
-        let has_writes = self.revision.0 > 1 + u64::from(own_writes)
-            || self.leases.iter().len() > 0
-            || self.shard.is_some();
+        let has_writes =
+            self.revision.0 > 1 || self.leases.iter().len() > 0 || self.shard.is_some();
         StateSummary {
             end: SavedPosition { cluster, revision: self.revision, entry: self.applied },
             committed: self.revision,
@@ -74,6 +71,31 @@ impl Store {
         let record = Record::of_item(item, ChangeSeq(0));
         let before = self.records.set(&key, Some(record.clone()));
         self.leases.attach(&key, before.as_ref(), Some(&record));
+    }
+
+    /// Gives a new state the user root, without a password, and switches access control on. This is not a write: the
+    /// revision stays the same.
+    ///
+    /// # Panics
+    /// Panics if the state is not new.
+    pub fn add_root(&mut self) {
+        assert!(self.is_new(), "only a founding adds root this way");
+        let root = AccessChange::AddUser { user: Name::root(), password: None };
+        self.revision = Revision(0);
+        let origin = Origin { time: Timestamp(0), user: None };
+        self.change_access(vec![root, AccessChange::Switch { on: true }], &origin);
+        assert!(self.access_is_on() && self.is_new(), "a new state accepts root");
+        let next = self.changes.next_seq();
+        self.changes = Changes::load(VecDeque::new(), next, (self.revision, origin.time));
+    }
+
+    /// Turns a new state into the first state of a cluster without a predecessor, as of the entry `first`, and with
+    /// this state machine version.
+    pub fn start_first(&mut self, first: EntryId, version: u32, time: Timestamp) {
+        self.raise_state_machine_version(version, &Origin { time, user: None });
+        self.applied = first;
+        self.periods.note(first, time);
+        self.fingerprints = VecDeque::from([self.fingerprint()]);
     }
 
     /// Turns this state into the first state of the cluster at `site`, as of the entry `first`, whose index is also the
@@ -156,6 +178,22 @@ mod tests {
             ShardCommand::Add { own: site(1), id: ShardId(2), new: site(2) }.into(),
         ));
         assert!(store.summary(ClusterId(1)).has_writes);
+    }
+
+    #[test]
+    fn a_first_state_with_root_has_no_writes_and_starts_at_revision_one() {
+        let mut first = Store::new();
+        first.add_root();
+        first.start_first(EntryId::new(1, 1), STATE_MACHINE_VERSION + 1, Timestamp(1));
+        let mut loading = Loading::default();
+        first.encoded(100).for_each(|bytes| loading.take(&bytes).unwrap());
+        let mut store = loading.finish().unwrap();
+        assert!(store.access_is_on() && store.is_empty());
+        assert_eq!(store.state_machine_version(), STATE_MACHINE_VERSION + 1);
+        assert!(!store.summary(ClusterId(1)).has_writes);
+        store.apply(Entry::of(EntryId::new(2, 2), Command::Txn(Txn::put("k", "v"))));
+        assert_eq!(store.revision(), Revision(2));
+        assert!(store.summary(ClusterId(1)).has_writes && !store.is_empty());
     }
 
     #[test]

@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Store;
 use crate::changes::Origin;
-use crate::record::{ChangeSeq, Record};
+use crate::record::Record;
 
 /// The new value of each key; `None` deletes it.
 type Writes = BTreeMap<Key, Option<Value>>;
@@ -57,10 +57,22 @@ impl Store {
         self.write_system(raised.into_iter().collect(), origin)
     }
 
-    /// Whether nothing was ever written.
+    /// Whether nothing was ever written, and the version was never raised.
     #[must_use]
     pub fn is_new(&self) -> bool {
-        self.changes.next_seq() == ChangeSeq(0) && self.shard.is_none()
+        let was_raised = self.state_machine_version() > STATE_MACHINE_VERSION_MIN;
+        self.revision == Revision(1) && self.shard.is_none() && !was_raised
+    }
+
+    /// Whether the state has nothing but what a new cluster may start with: its version, and access control with root.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let is_initial = |key: Key| match SystemKey::of(&key) {
+            Some(SystemKey::StateMachineVersion | SystemKey::Switch) => true,
+            Some(SystemKey::User(name)) => name.is_root(),
+            _ => false,
+        };
+        self.leases.iter().len() == 0 && self.records.keys(&Range::all()).all(is_initial)
     }
 
     /// Writes or deletes a system key, as part of the next revision.

@@ -1,7 +1,7 @@
 //! Listening sockets and their addresses.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
 
 use crate::error::Error;
 
@@ -45,13 +45,23 @@ pub fn is_loopback(address: &str) -> bool {
     address.to_socket_addrs().into_iter().flatten().all(|at| at.ip().is_loopback())
 }
 
+/// Returns the address at which this host reaches a port. That is loopback, if the port listens on a wildcard.
+#[must_use]
+pub fn loopback_for_wildcard(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        ip if !ip.is_unspecified() => address,
+        IpAddr::V4(_) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        IpAddr::V6(_) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+    }
+}
+
 /// Adds a port to an address that has none. A bare port number means that port on 127.0.0.1.
 #[must_use]
 pub fn with_port(address: &str, port: u16) -> String {
     if address.parse::<u16>().is_ok_and(|port| port > 0) {
         return format!("127.0.0.1:{address}");
     }
-    if let Ok(ip) = address.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
+    if let Ok(ip) = address.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
         return format!("[{ip}]:{port}");
     }
     if address.contains(':') { address.to_owned() } else { format!("{address}:{port}") }

@@ -1,4 +1,5 @@
-//! The data directory of a process as a whole: its live data, its retired data, and the orders of a recovery.
+//! The data directory of a process as a whole: its live data, its retired data, and the orders of `quorate init` and
+//! `quorate recover`.
 //!
 //! ```text
 //! DIR/retired/CLUSTER-DISK/           data that was set aside, laid out like DIR
@@ -19,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_disk::RETIRED;
-use quorate_node::shell::offline::{self, LocalFiles};
+use quorate_node::shell::offline::{self, LocalFiles, SavedState};
 use quorate_node::shell::saved_news;
 use quorate_protocol::access::encode;
 use quorate_protocol::exact;
@@ -88,6 +89,24 @@ impl Home {
             Some(disk) => Disk { cluster, ..disk },
             None => Disk { cluster, id: record.map(|it| it.disk_id).unwrap_or_default() },
         }
+    }
+
+    /// Returns whether there is no live data, or only that of a `quorate init` whose registry has had no leader.
+    pub(super) fn is_empty(&self) -> bool {
+        let has_node =
+            offline::disk_in(&self.node_dir()).is_some_and(|it| it.cluster != ClusterId::default());
+        let is_first_state = || {
+            let saved = offline::read(Arc::new(LocalFiles(self.node_dir()))).ok().flatten();
+            saved.is_some_and(|SavedState { summary, .. }| {
+                summary.end.entry == Founding::FIRST_ENTRY
+                    && summary.is_intact
+                    && !summary.has_writes
+            })
+        };
+        // A node learns of the other nodes when it registers. Only before that is its state worth reading.
+        let has_registered = || self.news().is_none_or(|news| !news.nodes.is_empty());
+        self.record().is_none_or(|record| record.is_empty())
+            && (!has_node || (!has_registered() && is_first_state()))
     }
 
     /// Returns the newest saved settings of the cluster that the data belongs to.
@@ -207,6 +226,7 @@ impl Home {
     }
 
     pub(super) fn stage(&self, cluster: ClusterId, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        quorate_disk::make(&self.retired_dir())?;
         let path = self.staged(cluster);
         let mut file = match offset {
             0 => quorate_disk::create(&path)?,
@@ -224,13 +244,15 @@ impl Home {
             let store = quorate_node::checkpoint::load_parts("the new state", &file)
                 .map_err(io::Error::other)?;
             if store.applied() != founding.first {
-                return Err(io::Error::other("the new state belongs to another recovery"));
+                return Err(io::Error::other("the new state belongs to another founding"));
             }
             file.sync_all()?;
         }
         let order =
             with_protocol_version(PROTOCOL_VERSION_OF_FILES, || encode(&(founder, founding)));
-        quorate_disk::replace(&self.retired_dir(), FOUNDING, order.as_bytes())
+        quorate_disk::make(&self.retired_dir())?;
+        quorate_disk::replace(&self.retired_dir(), FOUNDING, order.as_bytes())?;
+        quorate_disk::sync(&self.dir)
     }
 
     /// Carries out the recorded orders. Call this before any role opens the directory.
@@ -240,7 +262,7 @@ impl Home {
         if path.is_file() {
             let bytes = fs::read(&path)?;
             let order = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(&bytes));
-            // Without the order, the machine waits for another recovery, or joins as an empty machine.
+            // Without the order, the machine waits for another one, or joins as an empty machine.
             if let Some((founder, founding)) = order {
                 self.found(&founder, &founding)?;
             }
@@ -250,7 +272,10 @@ impl Home {
         let has_cluster = self.disk().cluster != ClusterId::default();
         let is_spent = |name: &String| name.starts_with(STAGED) || (has_cluster && name == SERVERS);
         let mut spent = self.retired_names()?.into_iter().filter(is_spent);
-        spent.try_for_each(|name| fs::remove_file(self.retired_dir().join(name)))
+        spent.try_for_each(|name| fs::remove_file(self.retired_dir().join(name)))?;
+        // This fails unless the folder is empty.
+        drop(fs::remove_dir(self.retired_dir()));
+        Ok(())
     }
 
     /// Returns the paths of the live files and folders.
@@ -287,7 +312,7 @@ impl Home {
 
     fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
         // The live files are those of an empty process, or of an interrupted attempt.
-        if ![ClusterId::default(), founding.cluster].contains(&self.disk().cluster) {
+        if !self.is_empty() && self.disk().cluster != founding.cluster {
             self.order_retirement(AppliedRevision::default())?;
             self.finish_retirement()?;
         }
@@ -304,9 +329,9 @@ impl Home {
         }
         if let Some((_, disk_id)) = founder.server {
             let (file, _) = StateFile::open(&self.server_dir()).map_err(io::Error::other)?;
-            file.save(&Record::recovered(disk_id, founding)).map_err(io::Error::other)?;
+            file.save(&Record::founded(disk_id, founding)).map_err(io::Error::other)?;
         }
-        tracing::info!(cluster = %founding.cluster, "founded the recovered cluster");
+        tracing::info!(cluster = %founding.cluster, "founded the cluster");
         quorate_disk::sync(&self.dir)
     }
 }

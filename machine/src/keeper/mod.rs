@@ -7,13 +7,17 @@ mod home;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::ToSocketAddrs as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_node::shell::free_bytes;
 use quorate_node::shell::offline::{DataFiles as _, LocalFiles, disk_in};
+use quorate_process::port::is_loopback;
 use quorate_process::{Error, Process, Restart};
 use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::lineage::{Kinship, Lineage};
@@ -23,7 +27,7 @@ use quorate_protocol::rpc::recovery::{
     Retired,
 };
 use quorate_protocol::rpc::registry::SERVERS_MAX;
-use quorate_protocol::time::Timestamp;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::NODES_MAX;
 use quorate_server::member::record::Record;
 use quorate_transport::admission::audit;
@@ -35,6 +39,7 @@ use quorate_transport::{Credentials, OwnNode};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::home::{Home, Layout};
+use crate::layer::ArchiveState;
 
 /// The minimum time between two searches for a successor.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,8 +64,18 @@ pub(crate) struct Roles {
     pub(crate) node: Option<String>,
     /// The addresses that the process was configured with.
     pub(crate) configured: Vec<String>,
-    /// The address of the archive.
-    pub(crate) archive: Option<String>,
+    pub(crate) archive: Option<ArchiveState>,
+    /// Whether a new cluster should accept only letters and digits.
+    pub(crate) alphanumeric: bool,
+}
+
+/// The operators' commands that this process has accepted.
+#[derive(Default)]
+struct Orders {
+    /// The new cluster that has reserved this process last.
+    reserved_for: Option<ClusterId>,
+    /// Whether an order is recorded. The process then starts again, and accepts no other one meanwhile.
+    is_recorded: bool,
 }
 
 /// A handle to a running keeper.
@@ -77,8 +92,10 @@ struct KeeperState {
     credentials: Credentials,
     node: OnceLock<OwnNode>,
     retired: Mutex<Vec<Retired>>,
-    /// Held while the directory is changed. True once an order is recorded.
-    has_order: Mutex<bool>,
+    /// Held while the directory is changed.
+    orders: Mutex<Orders>,
+    is_called: Arc<AtomicBool>,
+    started: Instant,
     restart: Notify,
     is_leaving: watch::Sender<bool>,
 }
@@ -88,7 +105,7 @@ impl Keeper {
     pub(crate) fn start(process: &Process, home: Home, roles: Roles) -> Result<Self, Error> {
         let retired = home.finish_orders().and_then(|()| home.retired()).map_err(|error| {
             Error::unavailable(format!(
-                "cannot finish the recovery in {}: {error}",
+                "cannot finish `quorate init` or `quorate recover` in {}: {error}",
                 home.dir.display()
             ))
         })?;
@@ -103,7 +120,9 @@ impl Keeper {
             credentials: Credentials::machine(process.tls()),
             node: OnceLock::new(),
             retired: Mutex::new(retired),
-            has_order: Mutex::new(false),
+            orders: Mutex::new(Orders::default()),
+            is_called: Arc::default(),
+            started: Instant::now(),
             restart: Notify::new(),
             is_leaving: watch::Sender::new(false),
         });
@@ -137,6 +156,18 @@ impl Keeper {
         self.shared.addresses().to_vec()
     }
 
+    /// Returns whether the process is a *trial*: a server without a list or TLS, that others reach only on loopback.
+    pub(crate) fn is_trial(&self) -> bool {
+        let Roles { server, configured, .. } = &self.shared.roles;
+        let is_local = server.as_deref().is_some_and(|at| is_loopback(at) && resolves(at));
+        configured.is_empty() && self.shared.credentials.tls.is_none() && is_local
+    }
+
+    /// Returns the flag in which the server notes that an existing cluster has called it.
+    pub(crate) fn is_called(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.shared.is_called)
+    }
+
     pub(crate) fn has_retired_data(&self) -> bool {
         !self.shared.retired.lock().is_empty()
     }
@@ -156,6 +187,10 @@ impl Keeper {
             status.findings.extend(all.into_iter().take(FINDINGS_MAX));
         });
     }
+}
+
+fn resolves(address: &str) -> bool {
+    address.to_socket_addrs().is_ok_and(|mut all| all.next().is_some())
 }
 
 fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<Finding> {
@@ -214,7 +249,7 @@ impl KeeperState {
                     }
                     responder
                         .send(response.unwrap_or_else(|why| refusal(&request, why.to_string())));
-                    if *shared.has_order.lock() {
+                    if shared.orders.lock().is_recorded {
                         shared.restart.notify_one();
                     }
                 })),
@@ -238,12 +273,14 @@ impl KeeperState {
 
     fn identity(&self) -> Identity {
         let record = self.home.record();
-        let state = record.as_ref().and_then(|record| record.state());
+        let is_unused = |record: &Record| {
+            record.state().is_some_and(|state| record.is_empty() || state.directory.is_empty())
+        };
         Identity {
             disk: self.disk(),
             lineage: self.home.settings().map(|settings| settings.lineage).unwrap_or_default(),
             servers: self.servers(record.as_ref()),
-            is_unused: state.is_some_and(|state| state.directory.is_empty()),
+            is_unused: record.as_ref().is_some_and(is_unused),
         }
     }
 
@@ -258,8 +295,8 @@ impl KeeperState {
 
     /// Returns the newest list of servers. The command line is not updated when other machines are replaced.
     fn servers(&self, record: Option<&Record>) -> Vec<String> {
-        let mut servers = match record.and_then(Record::state).filter(|it| !it.directory.is_empty())
-        {
+        let state = record.filter(|it| !it.is_empty()).and_then(Record::state);
+        let mut servers = match state.filter(|it| !it.directory.is_empty()) {
             Some(state) => Vec::from_iter(state.servers.clone()),
             None => self.addresses().to_vec(),
         };
@@ -289,6 +326,7 @@ impl KeeperState {
         let is_peer = |it: &Disk| {
             it.cluster == disk.cluster && it.cluster != ClusterId::default() && *it != disk
         };
+        let archive = self.roles.archive.as_ref();
         MachineSurvey {
             disk,
             server: self.roles.server.clone(),
@@ -302,7 +340,13 @@ impl KeeperState {
                 .map(|(at, it)| (at, it.disk.id))
                 .collect(),
             retired: self.retired.lock().clone(),
-            archive: self.roles.archive.clone(),
+            archive: archive.map(|it| it.address.clone()),
+            archive_contents: archive.map(|it| it.contents.borrow().clone()).unwrap_or_default(),
+            is_empty: self.home.is_empty(),
+            is_called: self.is_called.load(Ordering::Relaxed),
+            alphanumeric: self.roles.alphanumeric,
+            supported_version: STATE_MACHINE_VERSION,
+            uptime: Millis(self.started.elapsed().as_millis() as u64),
             free_bytes: free_bytes(&self.home.dir),
             time: Timestamp(now_ms()),
         }
@@ -319,18 +363,24 @@ impl KeeperState {
                 self.retire(*seen, &self.servers(self.home.record().as_ref()))?;
                 RecoveryResponse::Retire(Ok(()))
             }
+            RecoveryRequest::Reserve { seen, cluster } => {
+                let mut orders = self.orders.lock();
+                self.check(*seen, None, &orders)?;
+                orders.reserved_for = Some(*cluster);
+                RecoveryResponse::Reserve(Ok(()))
+            }
             RecoveryRequest::Stage { seen, cluster, offset, bytes } => {
-                let has_order = self.has_order.lock();
-                self.check(*seen, *has_order)?;
+                let orders = self.orders.lock();
+                self.check(*seen, Some(*cluster), &orders)?;
                 self.home.stage(*cluster, *offset, bytes)?;
                 RecoveryResponse::Stage(Ok(()))
             }
             RecoveryRequest::Found { seen, founding } => {
-                self.order(*seen, || self.found(*seen, founding))?;
+                self.order(*seen, Some(founding.cluster), || self.found(*seen, founding))?;
                 RecoveryResponse::Found(Ok(()))
             }
             RecoveryRequest::Delete { data } => {
-                let _changing = self.has_order.lock();
+                let _changing = self.orders.lock();
                 if self.home.disk().cluster == ClusterId::default() {
                     return Err(io::Error::other(
                         "the machine has no other data; recover the cluster first",
@@ -348,7 +398,7 @@ impl KeeperState {
 
     /// Orders the retirement of the data. Afterwards, the process looks for its cluster at `servers`.
     fn retire(&self, seen: Disk, servers: &[String]) -> io::Result<()> {
-        self.order(seen, || {
+        self.order(seen, None, || {
             // The list comes first, because a crash after the order would leave the process without it.
             if !servers.is_empty() {
                 self.home.remember_servers(&self.roles.configured, servers)?;
@@ -358,32 +408,43 @@ impl KeeperState {
     }
 
     fn found(&self, seen: Disk, founding: &Founding) -> io::Result<()> {
+        if founding.first == Founding::FIRST_ENTRY && self.is_called.load(Ordering::Relaxed) {
+            return Err(io::Error::other("an existing cluster has called it since the survey"));
+        }
         let own = founding.founders.iter().find(|it| it.waits_as == seen.id);
         let own = own.filter(|it| {
             (it.server.is_some(), it.node.is_some())
                 == (self.roles.server.is_some(), self.roles.node.is_some())
         });
-        match own.filter(|_| seen.cluster == ClusterId::default()) {
+        match own.filter(|_| self.home.is_empty()) {
             Some(founder) => self.home.order_founding(founder, founding),
-            None => Err(io::Error::other("the machine is not waiting for this recovery")),
+            None => Err(io::Error::other("the machine is not waiting for this cluster")),
         }
     }
 
-    fn check(&self, seen: Disk, has_order: bool) -> io::Result<()> {
-        match !has_order && self.home.disk() == seen {
+    /// Checks that there is no order yet, that the data is still the one that the caller saw, and that the process is
+    /// reserved for the caller's new `cluster`.
+    fn check(&self, seen: Disk, cluster: Option<ClusterId>, orders: &Orders) -> io::Result<()> {
+        let is_reserved = cluster.is_none() || cluster == orders.reserved_for;
+        match !orders.is_recorded && self.home.disk() == seen && is_reserved {
             true => Ok(()),
             false => Err(io::Error::other(
-                "its data has changed since the survey; another recovery may be running",
+                "it has changed since the survey; another `quorate init` or `quorate recover` may be running",
             )),
         }
     }
 
-    /// Records an order, unless there is one already, or the data is no longer the one that the caller saw.
-    fn order(&self, seen: Disk, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let mut has_order = self.has_order.lock();
-        self.check(seen, *has_order)?;
+    /// Records an order, if it passes [`check`](Self::check).
+    fn order(
+        &self,
+        seen: Disk,
+        cluster: Option<ClusterId>,
+        record: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut orders = self.orders.lock();
+        self.check(seen, cluster, &orders)?;
         record()?;
-        *has_order = true;
+        orders.is_recorded = true;
         Ok(())
     }
 
@@ -453,6 +514,7 @@ fn refusal(request: &RecoveryRequest, why: String) -> RecoveryResponse {
         RecoveryRequest::List { .. } => RecoveryResponse::List(Err(why)),
         RecoveryRequest::Read { .. } => RecoveryResponse::Read(Err(why)),
         RecoveryRequest::Retire { .. } => RecoveryResponse::Retire(Err(why)),
+        RecoveryRequest::Reserve { .. } => RecoveryResponse::Reserve(Err(why)),
         RecoveryRequest::Stage { .. } => RecoveryResponse::Stage(Err(why)),
         RecoveryRequest::Found { .. } => RecoveryResponse::Found(Err(why)),
         RecoveryRequest::Delete { .. } => RecoveryResponse::Delete(Err(why)),

@@ -80,7 +80,7 @@ impl Driver {
                 self.close_for(observer);
                 SourceResponse::Close(())
             }
-            SourceRequest::Confirm {} => match self.redirect() {
+            SourceRequest::Confirm {} => match self.displaced().or_else(|| self.redirect()) {
                 Some(refused) => SourceResponse::Confirm(Err(refused)),
                 None => {
                     self.observers.confirming.insert(call);

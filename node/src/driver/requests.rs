@@ -10,7 +10,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::kv::{
     ChangeReply, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo,
-    LeasesReply, NodeStatus, Refused, Role,
+    LeasesReply, NodeStatus, Refused, Role, WatchReply,
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
@@ -92,9 +92,10 @@ impl Driver {
     fn take_kv(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
         let response = match request {
             KvRequest::Read { read, .. } => return self.read(call, author.who, read, deadline),
-            KvRequest::Watch { watch, .. } => {
-                return self.reader().watch(call, author.who, watch, deadline);
-            }
+            KvRequest::Watch { watch, .. } => match self.displaced() {
+                Some(refused) => KvResponse::Watch(WatchReply::Refused(refused)),
+                None => return self.reader().watch(call, author.who, watch, deadline),
+            },
             KvRequest::Change { change, .. } => {
                 match self.redirect().or_else(|| self.before_change(&author, &change)) {
                     Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
@@ -107,13 +108,16 @@ impl Driver {
                     }
                 }
             }
-            KvRequest::KeepAlive { lease, key, renew, .. } => match self.redirect() {
-                Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
-                None => {
-                    let query = Query::KeepAlive(KeepAlive { who: author.who, lease, key, renew });
-                    return self.query(call, query, deadline);
+            KvRequest::KeepAlive { lease, key, renew, .. } => {
+                match self.displaced().or_else(|| self.redirect()) {
+                    Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
+                    None => {
+                        let query =
+                            Query::KeepAlive(KeepAlive { who: author.who, lease, key, renew });
+                        return self.query(call, query, deadline);
+                    }
                 }
-            },
+            }
             KvRequest::Leases { lease, .. } => {
                 let leases = self.leases(&author.who, lease);
                 KvResponse::Leases(leases.map_or_else(LeasesReply::Refused, LeasesReply::Leases))

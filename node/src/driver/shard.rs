@@ -44,7 +44,7 @@ pub(super) struct ShardWaits {
     /// The shards that the recovery task cannot reach.
     unreachable: Vec<ShardId>,
     pub(super) lock_turns: LockTurns,
-    /// The shard that other machines expect at the addresses of this empty cluster, and when they last said so.
+    /// The shard that other machines expect at the addresses of this cluster, and when they last said so.
     displaced: Option<(ShardId, Moment)>,
 }
 
@@ -106,13 +106,19 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the refusal for all requests while this cluster runs at the addresses of a lost shard.
-    pub(super) fn displaced(&self) -> Option<Refused> {
+    /// Returns the shard at whose addresses this cluster runs, without being a shard.
+    #[must_use]
+    pub fn displaced_shard(&self) -> Option<ShardId> {
         let (shard, _) = self.shard.displaced.filter(|(_, at)| self.now < *at + DISPLACED_FOR)?;
-        self.store.as_ref().filter(|store| store.shard_id().is_none())?;
+        self.store.as_ref().filter(|store| store.shard_id().is_none()).map(|_| shard)
+    }
+
+    /// Returns the refusal for all requests while this cluster runs at the addresses of a shard.
+    pub(super) fn displaced(&self) -> Option<Refused> {
         let why = format!(
-            "this new, empty cluster runs at the addresses of {shard} of a sharded cluster, so it \
-             serves no keys; see docs/runbooks/shard-lost.md"
+            "this cluster is no shard, but runs at the addresses of {}, so it serves no keys; see \
+             docs/runbooks/shard-lost.md",
+            self.displaced_shard()?
         );
         Some(Refused::Invalid { why })
     }
@@ -144,7 +150,7 @@ impl Driver {
         query: RecoveryQuery,
     ) {
         if let RecoveryQuery::Displaced(shard) = query {
-            if *who == Principal::Machine && self.store.as_ref().is_some_and(is_unused) {
+            if *who == Principal::Machine {
                 self.shard.displaced = Some((shard, self.now));
             }
             return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
@@ -245,9 +251,4 @@ fn waits_during_pause(command: &Command) -> bool {
         Command::Shard(command) => matches!(**command, ShardCommand::Give(_)),
         command => command.txn().is_some(),
     }
-}
-
-/// Returns whether nobody has stored a key or enabled access control in an unsharded cluster.
-fn is_unused(store: &Store) -> bool {
-    store.shard_id().is_none() && store.keys() == 0 && !store.access_is_on()
 }

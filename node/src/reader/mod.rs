@@ -165,6 +165,7 @@ pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u
         live_bytes,
         memory: store.map(Store::memory).unwrap_or_default(),
         access_is_on: store.is_some_and(Store::access_is_on),
+        is_empty: store.is_some_and(Store::is_empty),
         state_machine_version: store.map_or(0, Store::state_machine_version),
         shard: store.and_then(Store::shard_id),
         is_suspended: store.is_some_and(Store::is_suspended),

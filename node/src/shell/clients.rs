@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Author, Denial, Principal, Via};
 use quorate_protocol::command::{Answer, Command, ShardCommand};
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{
     ChangeReply, CursorCounts, KvRequest, KvResponse, NodeStatus, Refused, Role, Servers,
@@ -58,9 +58,18 @@ pub(super) trait Host {
     fn disagreement(&self) -> Option<String> {
         None
     }
+
+    /// Returns the shard at whose addresses this cluster runs, without being a shard.
+    fn displaced_shard(&self) -> Option<ShardId> {
+        None
+    }
 }
 
 impl Host for Driver {
+    fn displaced_shard(&self) -> Option<ShardId> {
+        Driver::displaced_shard(self)
+    }
+
     fn disagreement(&self) -> Option<String> {
         self.coordinator()?.disagreement().map(ToString::to_string)
     }
@@ -310,6 +319,7 @@ impl Clients {
             member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),
             disagreement: host.disagreement(),
+            displaced: host.displaced_shard(),
         };
         status.findings = self.own.progress().findings(&self.cluster);
         status.findings.extend(findings::of(status, host.settings(), &facts));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::finding::{Finding, kinds};
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::metrics::BUCKETS_US;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::settings::Settings;
@@ -30,6 +30,8 @@ pub(super) struct Facts {
     pub(super) cannot_forward: Option<String>,
     /// For the coordinator, the reason why it refuses reads and writes.
     pub(super) disagreement: Option<String>,
+    /// The shard at whose addresses this cluster runs.
+    pub(super) displaced: Option<ShardId>,
 }
 
 pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec<Finding> {
@@ -40,12 +42,16 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
             shard.0
         ))
     });
+    let displaced = facts.displaced.map(|shard| {
+        let what = format!("this cluster runs at the addresses of {shard}, so it serves no keys");
+        kinds::SHARD_DISPLACED.found(what)
+    });
     let differing = facts
         .disagreement
         .as_ref()
         .map(|why| kinds::STATES_DIFFER.found(format!("reads and writes fail, because {why}")));
     let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
-    [suspended.or_else(|| standing(status, facts)), differing, store(status)]
+    [suspended.or_else(|| standing(status, facts)), displaced, differing, store(status)]
         .into_iter()
         .chain(disk)
         .chain([slow_members(settings, facts)])
@@ -58,6 +64,9 @@ fn standing(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
     let catching_up = |what| Some(kinds::NODE_CATCHING_UP.found(what));
     let who = if status.role == Role::Observer { "observer" } else { "node" };
     match status.role {
+        Role::Joining if status.cluster.is_none() => {
+            Some(kinds::NO_CLUSTER.found("the machine is empty, and belongs to no cluster"))
+        }
         Role::Joining | Role::Learner => catching_up("the node is not a member of the cluster yet"),
         _ if status.lost_data => catching_up("the node has lost data, and is catching up"),
         _ if !facts.has_caught_up => catching_up(&format!("the {who} has not caught up yet")),
@@ -118,7 +127,7 @@ fn low_disk(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Option<F
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::ShardId;
+    use quorate_protocol::ids::ClusterId;
 
     use super::*;
 
@@ -133,7 +142,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 13] = [
+        let table: [(Change, &str); 16] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));
@@ -142,6 +151,12 @@ mod tests {
             ),
             (|it, _| it.role = Role::TakingOver, ""),
             (|it, _| (it.role, it.is_behind) = (Role::Learner, true), "node_catching_up"),
+            (|it, _| it.role = Role::Joining, "no_cluster"),
+            (
+                |it, _| (it.role, it.cluster) = (Role::Joining, Some(ClusterId(1))),
+                "node_catching_up",
+            ),
+            (|_, facts| facts.displaced = Some(ShardId(2)), "shard_displaced"),
             (|it, _| it.lost_data = true, "node_catching_up"),
             (|_, facts| facts.has_caught_up = false, "node_catching_up"),
             (|it, _| it.is_behind = true, "node_isolated"),

@@ -56,6 +56,7 @@ use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::KvRequest;
+use quorate_protocol::rpc::recovery::ArchiveContents;
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
@@ -71,7 +72,7 @@ use quorate_transport::relay::forward::Relay;
 use quorate_transport::sync::essential;
 use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
 
 use self::clients::{ClientCall, ReplyTo};
@@ -125,6 +126,8 @@ pub struct Config {
     pub relay: Option<Relay>,
     /// Receives the calls of the recovery service.
     pub keeper: Option<KeeperInbox>,
+    /// The contents of the node's archive, if it has one.
+    pub archive: Option<watch::Receiver<ArchiveContents>>,
 }
 
 /// The reason why a node stopped.
@@ -201,7 +204,7 @@ impl Process for Node {
 
     async fn open(config: &Config, directory: DataDirectory, inbox: Inbox) -> Result<Self, Error> {
         let cluster = &config.cluster;
-        let server = Servers::new(&config.servers, cluster);
+        let server = Servers::new(&config.servers, cluster, config.archive.clone());
         if let Some((known, _)) = directory.identity {
             cluster.set_id(known);
             // Check this before opening the files. Opening changes them, and they may belong to another cluster.

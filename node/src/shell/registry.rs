@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::recovery::Identity;
+use quorate_protocol::rpc::recovery::{ArchiveContents, Identity};
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
@@ -15,6 +15,7 @@ use quorate_transport::dial::leader::{RegistryLink, ask_leader};
 use quorate_transport::dial::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{CallError, KnownCluster, Link, Service};
+use tokio::sync::watch;
 
 /// The timeout of one call to a server.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -22,8 +23,8 @@ const TIMEOUT: Duration = Duration::from_millis(1_000);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The first delay between two attempts to register. It doubles with each attempt.
 const REGISTER_AGAIN_MIN: Duration = Duration::from_millis(50);
-/// The longest delay between two attempts to register.
-const REGISTER_AGAIN_MAX: Duration = Duration::from_millis(1_000);
+/// The longest delay between two attempts to register. `quorate init` relies on it to notice a node with data.
+const REGISTER_AGAIN_MAX: Duration = Duration::from_millis(400);
 /// The maximum number of times that a resignation is sent while no server responds.
 const RESIGN_ATTEMPTS_MAX: u32 = 20;
 
@@ -35,13 +36,18 @@ pub(crate) struct Servers {
     /// The last leader.
     leader: Arc<Mutex<Option<RegistryLink>>>,
     cluster: KnownCluster,
+    archive: Option<watch::Receiver<ArchiveContents>>,
 }
 
 impl Servers {
-    pub(crate) fn new(addresses: &[String], cluster: &KnownCluster) -> Self {
+    pub(crate) fn new(
+        addresses: &[String],
+        cluster: &KnownCluster,
+        archive: Option<watch::Receiver<ArchiveContents>>,
+    ) -> Self {
         let link = |address: &String| link(address, cluster);
         let given = addresses.iter().map(link).collect();
-        Self { given, leader: Arc::default(), cluster: cluster.clone() }
+        Self { given, leader: Arc::default(), cluster: cluster.clone(), archive }
     }
 
     /// Asks the last known leader, and then all servers at once. A request may therefore arrive twice.
@@ -141,8 +147,9 @@ impl Servers {
         }
     }
 
-    /// Returns whether the other cluster at the servers' addresses is a successor, or an unused registry that a server
-    /// has founded after losing its disk. The node then keeps running, so that its data can be read and retired.
+    /// Returns whether the other cluster at the servers' addresses is a successor, or an unused registry: that of a trial
+    /// that has lost its disk, or of an unfinished `quorate init`. The node then keeps running, so that its data can be
+    /// read and replaced.
     async fn is_recovering(&self) -> bool {
         let ours = self.cluster.id();
         let found = self.identify().await;
@@ -164,20 +171,30 @@ impl Servers {
         }
         let mut found = self.identify().await;
         found.retain(|(_, it)| it.disk.cluster != ClusterId::default());
-        let (one, Identity { disk, lineage, servers, .. }) = found.first()?;
+        let (one, Identity { disk, servers, .. }) = found.first()?;
         if let Some((other, _)) = found.iter().find(|(_, it)| it.disk.cluster != disk.cluster) {
             return Some(format!("{one} and {other} belong to different clusters"));
         }
         let is_own = |server: &str| node_beside(server).is_some_and(|node| node == own_address);
-        if lineage.predecessors.is_empty() || servers.iter().any(|it| is_own(it)) {
+        if servers.iter().any(|it| is_own(it)) {
             return None;
         }
         let known = Vec::from_iter(found.iter().map(|(at, _)| at).chain(servers));
         let mut given = self.given.iter().map(Link::address);
         let other = given.find(|at| !is_own(at) && known.iter().all(|it| it != at))?;
-        Some(format!(
-            "{one} belongs to a restored cluster that lists neither this machine nor {other}"
-        ))
+        Some(format!("{one} belongs to a cluster that lists neither this machine nor {other}"))
+    }
+
+    /// Returns what a node without a cluster waits for, if it would give a trial's new registry its first node while the
+    /// node's archive may have data. A server that runs alone knows no archive.
+    async fn wait_for_archive(&self) -> Option<String> {
+        let archive =
+            self.archive.as_ref().filter(|_| self.cluster.id() == ClusterId::default())?;
+        let what = archive.borrow().waits_for()?;
+        // A silent server may be about to start.
+        let found = self.identify().await;
+        let is_used = |it: &Identity| it.disk.cluster != ClusterId::default() && !it.is_unused;
+        (!found.iter().any(|(_, it)| is_used(it))).then_some(what)
     }
 
     /// Registers, and tries again until a server accepts or refuses.
@@ -213,6 +230,9 @@ impl Servers {
                     "{doubt}. If the list is outdated, start this machine with the current addresses of its \
                      cluster. If it is a new machine, continue with `quorate machine add` or `replace`"
                 )));
+            }
+            if let Some(what) = self.wait_for_archive().await {
+                return Ok(Err(format!("this node is empty, and waits for {what}")));
             }
             let answer = registry.register(within(TIMEOUT), registering.clone()).await;
             match answer.map_err(unwrap_error) {
@@ -284,7 +304,7 @@ mod tests {
                 }));
             }
         });
-        let servers = Servers::new(&addresses, &cluster);
+        let servers = Servers::new(&addresses, &cluster, None);
         for _ in 0..2 {
             servers.ask(RegistryRequest::Nodes {}).await.unwrap();
         }

@@ -33,12 +33,6 @@ pub enum Effect {
 /// The reason why the server stops itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
-    /// Two servers of a new registry were started with different lists of servers.
-    #[error(
-        "this server was started with the server list {0}, but another server was started with {1}; start all \
-         servers with the same list"
-    )]
-    OtherRegistryMembers(String, String),
     /// This server has founded a cluster at an address that belongs to another cluster.
     #[error(
         "this machine runs its own cluster, but cluster {0} expects one of its servers at this \

@@ -9,7 +9,7 @@ use quorate_protocol::ids::{ClusterId, NodeId, ProcessId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::settings::Settings;
-use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
+use quorate_protocol::view::{Directory, Members, Registration, View};
 use serde::{Deserialize, Serialize};
 
 /// The members of a registry: the disk id and the address of each.
@@ -88,7 +88,7 @@ pub enum Kind {
 }
 
 impl State {
-    /// The state of a cluster that has just been founded.
+    /// A state without servers and nodes.
     #[must_use]
     pub fn new(cluster: ClusterId, settings: Settings) -> Self {
         Self {
@@ -106,10 +106,10 @@ impl State {
         }
     }
 
-    /// The state of a recovered cluster. The founders' nodes form a view whose only entry is committed, and whose
+    /// The first state after `quorate init` or `recover`. The founders' nodes form a view whose only entry is committed, and whose
     /// coordinator has restarted. An ordinary election follows.
     #[must_use]
-    pub fn recovered(founding: &Founding) -> Self {
+    pub fn founded(founding: &Founding) -> Self {
         let Founding { cluster, first, settings, founders, servers } = founding;
         let register = |(address, disk_id, node): (String, DiskId, NodeId)| {
             (
@@ -143,18 +143,10 @@ impl State {
         }
     }
 
-    /// Sets the members of a new registry. The servers at the addresses `with_nodes` have a node on the same machine,
-    /// which counts towards the cluster size from the start.
-    pub(crate) fn found(
-        &mut self,
-        registry_members: RegistryMembers,
-        with_nodes: &BTreeSet<String>,
-    ) {
+    /// Sets the members of a new registry.
+    pub(crate) fn found(&mut self, registry_members: RegistryMembers) {
         self.servers = registry_members.values().cloned().collect();
         self.registry_members = registry_members;
-        for address in with_nodes.iter().filter_map(|server| node_beside(server)) {
-            self.add_node(Registration { address, counted: true, ..Registration::default() });
-        }
     }
 
     /// Adds a node under the next id.

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
-//! founded SERVER…               a new registry whose servers have nodes beside them
+//! founded SERVER…               a registry without a view, which expects a node beside each server
 //! servers SERVER…               the addresses of the registry members change
 //! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1  cluster=7
 //!                             marked=] [process=9] [certificate=1] [gone=]
@@ -360,7 +360,16 @@ impl Runner {
             "restart" => self.restart(),
             "founded" => {
                 let servers: BTreeSet<String> = args.rest()?;
-                self.durable.found(RegistryMembers::new(), &servers);
+                for address in
+                    servers.iter().filter_map(|server| quorate_protocol::view::node_beside(server))
+                {
+                    let expected = quorate_protocol::view::Registration {
+                        address,
+                        counted: true,
+                        ..Default::default()
+                    };
+                    self.durable.add_node(expected);
+                }
                 self.restart()
             }
             "servers" => self.step(Event::RegistryMembers(args.rest()?, RegistryMembers::new())),

@@ -35,7 +35,7 @@ pub(super) struct Campaign {
     /// The registry members that have promised this ballot. This server adds itself once its own promise is durable,
     /// and asks the other members only after that.
     pub(super) promises: BTreeSet<DiskId>,
-    /// The newest state among the promises. The first state of a new registry has step zero.
+    /// The newest state among the promises. The state that `quorate init` has installed has step zero.
     pub(super) best: Box<Accepted>,
 }
 
@@ -72,7 +72,7 @@ impl RegistryMember {
             return;
         }
         let since = *self.leaderless_since.get_or_insert(self.now);
-        let Some(known) = &self.start.record.accepted else { return self.found_registry() };
+        let Some(known) = &self.start.record.accepted else { return self.found_trial() };
         let registry_members = &known.state.registry_members;
         let me = self.disk_id();
         if self.is_removed || !registry_members.contains_key(&me) {
@@ -95,7 +95,11 @@ impl RegistryMember {
         let lets_others = self.stepped_aside.is_some_and(|at| self.now < at + ASIDE_FOR);
         let place = if lets_others { before + registry_members.len() } else { before };
         let turn = since + Millis(STAGGER.0 * place as u64);
-        if is_majority(quiet.len() + 1, registry_members) && self.now >= turn {
+        let can_win = match self.start.record.is_empty() {
+            true => quiet.len() + 1 == registry_members.len(),
+            false => is_majority(quiet.len() + 1, registry_members),
+        };
+        if can_win && self.now >= turn {
             let best = Box::new(known.clone());
             self.start_campaign(best);
         }
@@ -167,7 +171,7 @@ impl RegistryMember {
             .keys()
             .filter(|disk_id| campaign.promises.contains(*disk_id))
             .count();
-        // A new registry needs the promises of all its members.
+        // A first registry needs the promises of all its members, so that an interrupted `quorate init` can be repeated.
         let is_new = *step == Step::default();
         let all = promised == state.registry_members.len();
         let majority_suffices = !is_new && is_majority(promised, &state.registry_members);
@@ -234,10 +238,11 @@ impl RegistryMember {
             Some(leader) if leader.member != place.disk_id => POLL_INTERVAL_IDLE,
             _ => POLL_INTERVAL,
         };
-        // Only the first start needs the list.
-        let servers =
-            if self.is_at_first_start() { self.start.servers.clone() } else { Vec::new() };
-        (PeerRequest::Poll(self.disk_id(), servers), again)
+        let knows_cluster = match &self.start.record.accepted {
+            Some(_) => !self.start.record.is_empty(),
+            None => self.start.node_cluster.is_some(),
+        };
+        (PeerRequest::Poll(self.disk_id(), knows_cluster), again)
     }
 
     /// Whether a majority of `registry_members` is reachable. This server, `new`, and the servers that recently responded to the

@@ -1,28 +1,20 @@
-//! The first start, and how servers are added, removed and replaced later.
+//! Empty servers, and how servers are added, removed and replaced.
 //!
-//! A registry is founded only if every configured server is running and empty. Each server is asked twice: first for
-//! its disk id, and then for a promise from exactly that disk. A server that finds an existing registry, or is called
-//! by one, asks to join it.
-
-use std::collections::BTreeSet;
+//! Only a *trial* founds a registry by itself. Any other empty server waits for `quorate init` or `quorate recover`, or
+//! asks to join the registry that it finds or is called by.
 
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::ids::DiskId;
-use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
-use quorate_protocol::time::Millis;
+use quorate_protocol::rpc::recovery::Founding;
+use quorate_protocol::rpc::registry::{AdminCommand, Authority, RegistryRequest, SERVERS_MAX};
 
 use super::message::PeerStatus;
-use super::record::{Accepted, Step};
-use super::{Peer, PeerAddress, RegistryMember, Role};
+use super::record::Record;
+use super::{RegistryMember, Role};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
 use crate::core::state::RegistryMembers;
 use crate::core::state::State;
-
-/// The time that a server waits before it founds a registry, if it is the only server in its list. The server may
-/// belong to a cluster that has since grown, and may have lost its disk. That cluster's leader then contacts it within
-/// this time.
-const LISTEN_FIRST: Millis = Millis(300);
 
 /// The result of the leader's check of a command that changes the registry members.
 pub(super) enum MembershipChange {
@@ -44,60 +36,55 @@ pub(super) fn changes_registry_members(command: &AdminCommand) -> bool {
 }
 
 impl RegistryMember {
-    /// Founds a registry, if this is the first of the configured servers and all others are ready.
-    pub(super) fn found_registry(&mut self) {
-        let start = &self.start;
-        let has_data = start.node_cluster.is_some() || self.may_have_data();
-        if has_data || start.servers.iter().min() != Some(&start.address) {
+    /// Founds a registry, if this is a trial, and an empty cluster would hide no data.
+    pub(super) fn found_trial(&mut self) {
+        let start = &mut self.start;
+        let has_data = start.node_cluster.is_some() || start.has_retired_data;
+        if !start.is_trial || has_data || self.obstacle.is_some() {
             return;
         }
-        let listens = start.servers.len() == 1 && self.now < self.started + LISTEN_FIRST;
-        if listens || !self.found_servers.is_empty() {
-            return;
-        }
-        let mut registry_members =
-            RegistryMembers::from([(start.record.disk_id, start.address.clone())]);
-        let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
-        for address in start.servers.iter().filter(|at| **at != start.address) {
-            let place = PeerAddress { disk_id: DiskId::default(), address: address.clone() };
-            let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
-            let Some((at, seen)) = seen else { return };
-            let has_data = seen.cluster.is_some() || seen.may_have_data;
-            if has_data || self.now >= *at + self.suspect_after() {
-                return;
-            }
-            registry_members.insert(seen.disk_id, address.clone());
-            with_nodes.extend(seen.has_node.then(|| address.clone()));
-        }
-        if registry_members.len() == start.servers.len() {
-            let mut state = start.new.clone();
-            state.found(registry_members, &with_nodes);
-            self.start_campaign(Box::new(Accepted { step: Step::default(), state }));
-        }
+        start.record =
+            Record::alone(start.record.disk_id, start.address.clone(), start.new.clone());
+        self.consider_campaign();
     }
 
-    /// Returns whether an empty cluster might hide data that a recovery could keep.
-    pub(super) fn may_have_data(&self) -> bool {
-        self.start.has_retired_data || self.obstacle.is_some()
+    /// Returns whether a process of an existing cluster has called this server while it was empty.
+    #[must_use]
+    pub fn is_called(&self) -> bool {
+        self.is_called
+    }
+
+    /// Records a call of a process that may belong to an existing cluster.
+    pub fn note_caller(&mut self, has_cluster: bool) {
+        self.is_called |= has_cluster && self.start.record.accepted.is_none();
+    }
+
+    /// Records whether a request comes from a node of an existing cluster. Until its registry has a leader, a node of
+    /// `quorate init` only tries to register, with an empty log.
+    pub(super) fn note_request(&mut self, request: &RegistryRequest) {
+        self.note_caller(match request {
+            RegistryRequest::Register { registering } => {
+                registering.identity.as_ref().is_some_and(|it| it.position > Founding::FIRST_ENTRY)
+            }
+            request => request.required_authority() == Authority::Machine,
+        });
     }
 
     /// Handles a `state` that was meant for the server that had this address before. Such a message proves that a
-    /// registry exists. If this server has no state, it contacts the listed servers instead of founding a new registry.
+    /// registry exists. If this server has no state, it contacts the servers of that registry.
     pub(super) fn learn_servers(&mut self, state: &State) {
         let is_empty = self.start.record.accepted.is_none();
-        if is_empty && self.start.servers.len() == 1 {
+        self.note_caller(true);
+        if is_empty && self.start.servers.len() <= 1 {
             self.found_servers = state.servers.iter().cloned().collect();
         }
     }
 
     /// Handles a peer's status while this server is empty. If the peer follows a leader, records the peer's cluster as
-    /// the cluster of the local node, because that node will register there and store its data. This server then never
-    /// helps to found another cluster, even if that registry is lost.
+    /// the cluster of the local node, because that node will register there and store its data.
     pub(super) fn note_registry(&mut self, seen: &PeerStatus) {
         let is_empty = self.start.record.accepted.is_none();
-        // Skip this if the peer already lists this server as a member. That happens while a registry is being founded,
-        // before this server has received its first state.
-        if is_empty && self.start.has_node && seen.leader.is_some() && !seen.is_registry_member {
+        if is_empty && self.start.has_node && seen.leader.is_some() {
             self.start.node_cluster = self.start.node_cluster.or(seen.cluster);
         }
     }
@@ -118,26 +105,8 @@ impl RegistryMember {
         let is_only_server =
             self.start.record.state().is_some_and(|state| state.registry_members.len() == 1);
         let is_predecessor = self.settings().lineage.succeeds(theirs);
-        if is_only_server && self.start.servers.len() == 1 && !is_predecessor {
+        if is_only_server && self.start.servers.len() <= 1 && !is_predecessor {
             self.immediate.push(super::Effect::Stop(StopReason::SecondCluster(theirs)));
-        }
-    }
-
-    /// Returns whether this server has never had a registry. One with retired data waits for a recovery.
-    pub(super) fn is_at_first_start(&self) -> bool {
-        self.start.record.accepted.is_none() && !self.start.has_retired_data
-    }
-
-    /// Stops if another server was configured to found a registry with different servers.
-    pub(super) fn check_servers(&mut self, theirs: &[String]) {
-        let mine = &self.start.servers;
-        let knows_one = |peer: &Peer| {
-            peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some() || seen.may_have_data)
-        };
-        let is_new = self.is_at_first_start() && !self.peers.values().any(knows_one);
-        if is_new && !mine.is_empty() && !theirs.is_empty() && mine != theirs {
-            let reason = StopReason::OtherRegistryMembers(mine.join(","), theirs.join(","));
-            self.immediate.push(super::Effect::Stop(reason));
         }
     }
 
@@ -232,6 +201,13 @@ impl RegistryMember {
     }
 
     fn check_addition(&self, address: &String, servers: usize) -> Result<MembershipChange, String> {
+        if self.start.is_trial {
+            return Err(format!(
+                "{own} has no --cluster list, so it would found a second cluster if it lost its disk; first restart \
+                 it with --cluster {own},{address}",
+                own = self.start.address
+            ));
+        }
         if servers >= SERVERS_MAX {
             return Err(format!("the registry has reached its limit of {SERVERS_MAX} members"));
         }

@@ -9,9 +9,9 @@ use crate::core::state::State;
 /// A request from one registry member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Asks for the receiver's identity and its leader. Carries the sender's disk id and, if the sender has no registry
-    /// yet, the servers with which it is configured to found one.
-    Poll(DiskId, Vec<String>),
+    /// Asks for the receiver's identity and its leader. Carries the sender's disk id, and whether the sender knows a
+    /// registry that has had a leader.
+    Poll(DiskId, bool),
     /// Asks the receiver to promise the sender's ballot, and to take part in no older ballot.
     Promise(Ballot),
     /// From the leader: store this newest state. If the receiver already has the state, it is omitted, and the request
@@ -49,8 +49,4 @@ pub struct PeerStatus {
     pub is_registry_member: bool,
     /// The step of the responder's state.
     pub step: Step,
-    /// Whether a node runs on the responder's machine.
-    pub has_node: bool,
-    /// Whether the responder helps to found no empty cluster, because of its retired data or its archive.
-    pub may_have_data: bool,
 }

@@ -23,7 +23,7 @@
 //!   Only confirmations that were requested after the call arrived count.
 //!
 //! The modules: [`record`] is the durable state of a registry member, [`message`] defines the messages between them,
-//! `delays` extends the timeouts while disks are slow, `follow` implements followers and candidates, `joining` the first start and membership changes, `lead` the leader,
+//! `delays` extends the timeouts while disks are slow, `follow` implements followers and candidates, `joining` empty servers and membership changes, `lead` the leader,
 //! and `status` the calls that any server answers.
 //!
 //! Like the core, this module is pure: the caller supplies time and randomness.
@@ -156,17 +156,19 @@ pub struct Start {
     pub record: Record,
     /// The address at which the server listens.
     pub address: String,
-    /// The servers of a new registry, this one included. Ignored if there is a registry.
+    /// The `--cluster` list: the addresses at which to look for the other servers.
     pub servers: Vec<String>,
-    /// The initial state of a new registry.
+    /// Whether this server founds a registry by itself if it is empty.
+    pub is_trial: bool,
+    /// The initial state of a trial's registry.
     pub new: State,
-    /// The number of nodes for which a new cluster waits before it accepts requests.
+    /// The number of nodes for which a trial waits before it accepts requests.
     pub first_nodes: usize,
-    /// The cluster of the node on the same machine. If set, no new cluster is founded.
+    /// The cluster of the node on the same machine. If set, a trial founds no registry.
     pub node_cluster: Option<ClusterId>,
     /// Whether a node runs on the same machine, at the next port.
     pub has_node: bool,
-    /// Whether the machine has retired data. If so, no empty cluster is founded.
+    /// Whether the machine has retired data. If so, a trial founds no registry.
     pub has_retired_data: bool,
 }
 
@@ -175,7 +177,6 @@ pub struct Start {
 pub struct RegistryMember {
     start: Start,
     rng: SeededRng,
-    started: Moment,
     now: Moment,
     role: Role,
     /// The servers of an existing registry that has contacted this server. Set only if this server is empty and its own
@@ -183,6 +184,8 @@ pub struct RegistryMember {
     found_servers: Vec<String>,
     /// What the machine waits for, if its archive may have the data of a cluster.
     obstacle: Option<String>,
+    /// Whether a process of an existing cluster has called this server while it was empty.
+    is_called: bool,
     /// The current addresses of registry members that have moved since the state was written.
     moved: RegistryMembers,
     /// The highest ballot seen so far.
@@ -219,11 +222,11 @@ impl RegistryMember {
             moved: RegistryMembers::from([(start.record.disk_id, start.address.clone())]),
             start,
             rng,
-            started: now,
             now,
             role: Role::Follower,
             found_servers: Vec::new(),
             obstacle: None,
+            is_called: false,
             last_leader: None,
             leaderless_since: None,
             stepped_aside: None,
@@ -361,6 +364,7 @@ impl RegistryMember {
     }
 
     fn call(&mut self, call: CallId, request: RegistryRequest) {
+        self.note_request(&request);
         // If this is the only registry member, it may not have become the leader yet.
         self.advance();
         let Some(refusal) = request.refusal() else {
@@ -417,8 +421,8 @@ impl RegistryMember {
             return PeerResponse::OtherDisk;
         }
         match question {
-            PeerRequest::Poll(from, servers) => {
-                self.check_servers(&servers);
+            PeerRequest::Poll(from, knows_cluster) => {
+                self.note_caller(knows_cluster);
                 let state = self.start.record.state();
                 PeerResponse::PeerStatus(PeerStatus {
                     disk_id: self.disk_id(),
@@ -427,8 +431,6 @@ impl RegistryMember {
                     is_registry_member: state
                         .is_some_and(|state| state.registry_members.contains_key(&from)),
                     step: self.start.record.step(),
-                    has_node: self.start.has_node,
-                    may_have_data: self.may_have_data(),
                 })
             }
             PeerRequest::Promise(ballot) => {
@@ -532,7 +534,7 @@ impl RegistryMember {
     }
 
     /// Returns the peers to contact: first the other registry members in the newest known state, then any other
-    /// configured addresses. The configured addresses are needed for the first start, and to find registry members that
+    /// configured addresses. The configured addresses are needed to join a registry, and to find registry members that
     /// have moved.
     fn peers_to_ask(&self) -> Vec<PeerAddress> {
         let best = match &self.role {

@@ -1,7 +1,5 @@
 //! The durable record of a registry member, and the rules for changing it.
 
-use std::collections::BTreeSet;
-
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::recovery::{Founding, RegistrySummary};
 use serde::{Deserialize, Serialize};
@@ -58,22 +56,30 @@ impl Record {
         Self { disk_id, promised: Ballot::default(), accepted: None }
     }
 
-    /// Creates the record of the only member of a new registry.
+    /// Creates the record of a trial, which is the only member of its registry.
     #[must_use]
     pub fn alone(disk_id: DiskId, address: String, mut state: State) -> Self {
-        state.found(RegistryMembers::from([(disk_id, address)]), &BTreeSet::new());
-        let ballot = Ballot { number: 1, member: disk_id };
-        let accepted = Accepted { step: Step { ballot, number: 0 }, state };
+        state.found(RegistryMembers::from([(disk_id, address)]));
+        Self { accepted: Some(Accepted { step: Step::default(), state }), ..Self::empty(disk_id) }
+    }
+
+    /// Creates the record of a founder. All founders start with the same step.
+    ///
+    /// After `quorate init`, that step is zero, so the first leader needs the promises of all founders. A recovery
+    /// must not depend on all of them.
+    #[must_use]
+    pub fn founded(disk_id: DiskId, founding: &Founding) -> Self {
+        let number = u64::from(founding.first != Founding::FIRST_ENTRY);
+        let ballot = Ballot { number, member: DiskId::default() };
+        let accepted =
+            Accepted { step: Step { ballot, number: 0 }, state: State::founded(founding) };
         Self { disk_id, promised: ballot, accepted: Some(accepted) }
     }
 
-    /// Creates the record of a server that founds a recovered cluster. All founders start with the same step.
+    /// Returns whether the record has no state, or only the first state of a registry that has had no leader.
     #[must_use]
-    pub fn recovered(disk_id: DiskId, founding: &Founding) -> Self {
-        let ballot = Ballot { number: 1, member: DiskId::default() };
-        let accepted =
-            Accepted { step: Step { ballot, number: 0 }, state: State::recovered(founding) };
-        Self { disk_id, promised: ballot, accepted: Some(accepted) }
+    pub fn is_empty(&self) -> bool {
+        self.step() == Step::default()
     }
 
     /// Describes the accepted state for a recovery.

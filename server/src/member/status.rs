@@ -25,10 +25,12 @@ impl RegistryMember {
             }
         };
         if let RegistryResponse::Status(status) = &mut answer {
+            status.cluster = self.start.record.state().map(|it| it.cluster).unwrap_or_default();
             status.leads = leads;
             status.address.clone_from(&self.start.address);
             status.servers = self.servers();
             status.listed.clone_from(&self.start.servers);
+            status.is_trial = self.start.is_trial;
             status.applicants = self.applicants();
             if !leads {
                 status.waiting_for = self.leader().is_none().then(|| self.why_no_leader());
@@ -75,7 +77,7 @@ impl RegistryMember {
     }
 
     /// Explains why there is no leader.
-    fn why_no_leader(&self) -> String {
+    pub fn why_no_leader(&self) -> String {
         let servers = self.servers();
         let silent = servers.iter().filter(|it| !it.heard).map(|it| it.address.as_str());
         let silent: Vec<_> = silent.collect();
@@ -85,21 +87,25 @@ impl RegistryMember {
                  `quorate recover`"
                     .to_owned()
             }
+            None if let Some(leader) = self.leader_address() => format!(
+                "its admission to the running cluster at {leader}; if this is a new machine, run `quorate machine add {}` there",
+                self.start.address
+            ),
             None if self.start.node_cluster.is_some() => {
                 "the servers of this cluster; if their disks are lost, run `quorate recover`"
                     .to_owned()
             }
             None if let Some(what) = &self.obstacle => what.clone(),
-            None if silent.is_empty() => {
-                "the servers to create a registry; if other machines already have data of a \
-                 cluster, run `quorate recover`"
+            None if self.is_called => {
+                "the cluster that has called this machine; if most of its disks are lost, run `quorate recover`"
                     .to_owned()
             }
-            None => format!(
-                "all servers, because a new cluster needs every server to start; no response \
-                 from {}",
-                silent.join(", ")
-            ),
+            None => "`quorate init` if this is a new cluster, or `quorate recover` if it has lost its disks"
+                .to_owned(),
+            Some(_) if self.start.record.is_empty() && servers.iter().any(|it| !it.votes) => {
+                "all servers, because `quorate init` has not finished; start them, and run it again"
+                    .to_owned()
+            }
             Some(_) if silent.is_empty() => "the servers to elect a leader".to_owned(),
             Some(_) => format!(
                 "a majority of the {} servers; no response from {}",

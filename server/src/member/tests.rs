@@ -40,12 +40,18 @@ fn address(member: u32) -> String {
     format!("s{member}:1")
 }
 
+/// Returns the record that `quorate init` gives to one of the servers 1 to `members`.
+fn founder_record(member: u32, members: u32) -> Record {
+    let accepted = record::Accepted { step: Step::default(), state: single::state(1..=members) };
+    Record { accepted: Some(accepted), ..Record::empty(single::disk(member)) }
+}
+
 impl World {
-    /// Creates servers with empty disks, all configured with the same list.
+    /// Creates the servers of a cluster that `quorate init` has just founded.
     fn new(registry_members: u32) -> Self {
         let mut world = Self::default();
         for member in 1..=registry_members {
-            world.disks.insert(member, Record::empty(DiskId(u128::from(member))));
+            world.disks.insert(member, founder_record(member, registry_members));
             world.start(member, registry_members);
         }
         world
@@ -58,6 +64,7 @@ impl World {
             address: address(member),
             servers: (1..=of).map(address).collect(),
             new: State::new(ClusterId(7), Settings::default()),
+            is_trial: false,
             node_cluster: None,
             has_node: false,
             has_retired_data: false,
@@ -171,24 +178,27 @@ fn set(value: &str) -> RegistryRequest {
 }
 
 #[test]
-fn a_registry_is_founded_only_if_all_servers_are_there() {
+fn a_first_leader_needs_all_servers() {
     let mut world = World::new(3);
     world.away.insert(3);
     world.wait(LONG);
     assert!(world.leaders().is_empty());
-    assert!(world.disks.values().all(|record| record.accepted.is_none()));
+    assert!(world.disks.values().all(Record::is_empty));
     world.away.clear();
     world.wait(LONG);
     assert_eq!(world.named(), [1, 2, 3]);
 }
 
 #[test]
-fn servers_with_different_lists_stop() {
-    let mut world = World::new(3);
-    world.start(2, 5);
+fn empty_servers_found_nothing() {
+    let mut world = World::default();
+    for member in 1..=3 {
+        world.disks.insert(member, Record::empty(single::disk(member)));
+        world.start(member, 3);
+    }
     world.wait(LONG);
-    assert!(world.leaders().is_empty());
-    assert!(!world.stopped.is_empty());
+    assert!(world.disks.values().all(|record| record.accepted.is_none()));
+    assert!(!world.registry_members.values().any(RegistryMember::is_called));
 }
 
 #[test]

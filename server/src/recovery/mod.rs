@@ -1,6 +1,9 @@
 //! Plans a recovery: chooses the state to keep, says what is lost, and describes the new cluster.
 //!
 //! This module is pure. `quorate recover` and the simulator collect the [`Findings`], and carry out the result.
+//! [`first`] plans a cluster that replaces none.
+
+pub mod first;
 
 use std::collections::BTreeSet;
 
@@ -357,7 +360,7 @@ impl Findings {
     }
 }
 
-/// Describes the new cluster on these machines, which have retired their data. `random` gives fresh ids.
+/// Describes the new cluster on these empty machines. `random` gives fresh ids.
 pub fn founding(
     machines: &[MachineSurvey],
     (settings, first): (Settings, EntryId),

@@ -49,11 +49,7 @@ impl Forwarder {
                 let Ok(RegistryResponse::Nodes(nodes)) = nodes else { return };
                 found.use_public_addresses(&nodes);
             }
-            // Replace the leader's `--cluster` list with this server's list, unless this server lists only the leader.
-            // Such a list would wrongly suggest that the leader knows no other machine.
-            if let RegistryResponse::Status(status) = &mut answer
-                && listed.iter().any(|address| *address != status.address)
-            {
+            if let RegistryResponse::Status(status) = &mut answer {
                 status.listed = listed;
             }
             responder.send(answer);

@@ -28,10 +28,12 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::rpc::recovery::ArchiveContents;
 use quorate_protocol::rpc::registry::{
     Authority, RegistryError, RegistryRequest, RegistryResponse,
 };
@@ -88,16 +90,17 @@ pub struct Config {
     pub tls: Option<Arc<Tls>>,
     /// The disk thread records its heartbeats here.
     pub progress: ThreadProgress,
-    /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
+    /// Limit keys and values of a trial's cluster to letters and digits.
     pub alphanumeric: bool,
-    /// The number of nodes for which a new cluster waits before it accepts requests.
+    /// The number of nodes for which a trial waits before it accepts requests.
     pub first_nodes: usize,
     /// The address that other processes use for this server.
     pub address: String,
-    /// The servers of a new registry, `address` among them; empty if this is the only one. Ignored
-    /// if there is a registry.
+    /// The `--cluster` list: the addresses at which to look for the other servers.
     pub servers: Vec<String>,
-    /// The cluster of the node on the same machine. If set, no new cluster is founded, unless `servers` is empty.
+    /// Whether the server founds a registry by itself, unless that could hide data.
+    pub is_trial: bool,
+    /// The cluster of the node on the same machine.
     pub node_cluster: Option<ClusterId>,
     /// What the node on the same machine, at the next port, knows about its cluster. `None` if there is no such node.
     pub node: Option<KnownCluster>,
@@ -107,10 +110,12 @@ pub struct Config {
     pub relay: Option<Relay>,
     /// Receives the calls of the recovery service.
     pub keeper: Option<KeeperInbox>,
-    /// Whether the process has retired data. If so, no empty cluster is founded.
+    /// Whether the process has retired data.
     pub has_retired_data: bool,
-    /// What the machine waits for, while its archive may have the data of a cluster. No empty cluster is founded meanwhile.
-    pub obstacle: Option<watch::Receiver<Option<String>>>,
+    /// The contents of the machine's archive, if it has one.
+    pub archive: Option<watch::Receiver<ArchiveContents>>,
+    /// The server sets this when a process of an existing cluster calls it, although it is empty.
+    pub is_called: Arc<AtomicBool>,
 }
 
 /// The reason why a server did not start, or stopped.
@@ -139,17 +144,11 @@ pub struct Server {
     state_file: StateFile,
     start: Start,
     known: KnownCluster,
-    node: Option<KnownCluster>,
-    zone: Option<String>,
-    progress: ThreadProgress,
-    relay: Option<Relay>,
-    keeper: Option<KeeperInbox>,
-    obstacle: Option<watch::Receiver<Option<String>>>,
+    config: Config,
 }
 
 impl Server {
-    /// Opens the data directory, and founds the cluster if there is none. Open the port first, because a server that
-    /// cannot listen must not found a cluster.
+    /// Opens the data directory.
     ///
     /// # Errors
     /// Fails if the directory cannot be used. See [`StateFileError`].
@@ -164,13 +163,7 @@ impl Server {
         let record = match found {
             Some(record) => record,
             None => {
-                let name = DiskId(random_name());
-                let record = match config.servers[..] {
-                    [] if !config.has_retired_data => {
-                        Record::alone(name, address.clone(), new.clone())
-                    }
-                    _ => Record::empty(name),
-                };
+                let record = Record::empty(DiskId(random_name()));
                 state_file.save(&record)?;
                 record
             }
@@ -181,35 +174,20 @@ impl Server {
         }
         let mut servers = config.servers.clone();
         servers.sort();
-        let Config { node_cluster, has_retired_data, first_nodes, .. } = *config;
+        let Config { node_cluster, has_retired_data, first_nodes, is_trial, .. } = *config;
         let has_node = config.node.is_some();
         let start = Start {
             record,
             address,
             servers,
+            is_trial,
             new,
             first_nodes,
             node_cluster,
             has_node,
             has_retired_data,
         };
-        Ok(Self {
-            state_file,
-            start,
-            known,
-            node: config.node.clone(),
-            zone: config.zone.clone(),
-            progress: config.progress.clone(),
-            relay: config.relay.clone(),
-            keeper: config.keeper.clone(),
-            obstacle: config.obstacle.clone(),
-        })
-    }
-
-    /// Returns the server's cluster id, or `None` if it has no cluster yet.
-    #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
-        self.start.record.accepted.as_ref().map(|accepted| accepted.state.cluster)
+        Ok(Self { state_file, start, known, config: config.clone() })
     }
 
     /// Serves on `port` until `stop` completes.
@@ -222,29 +200,20 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, node, zone, progress, relay, keeper, obstacle } = self;
+        let Self { state_file, start, known, config } = self;
         let listener =
             Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
         let save = move |record: &Record| state_file.save(record);
-        run(
-            (start, obstacle),
-            (known, node),
-            zone,
-            progress,
-            save,
-            listener.with_relay(relay).with_keeper(keeper),
-            stop,
-        )
-        .await
+        let listener = listener.with_relay(config.relay.clone()).with_keeper(config.keeper.clone());
+        run(start, known, config, save, listener, stop).await
     }
 }
 
 /// The event loop. `save` makes a record durable.
 async fn run(
-    (start, obstacle): (Start, Option<watch::Receiver<Option<String>>>),
-    (known, node): (KnownCluster, Option<KnownCluster>),
-    zone: Option<String>,
-    progress: ThreadProgress,
+    start: Start,
+    known: KnownCluster,
+    Config { node, zone, progress, archive, is_called, .. }: Config,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
     mut listener: Listener,
     stop: impl Future<Output = ()>,
@@ -278,10 +247,11 @@ async fn run(
         progress,
         log: OperatorLog::default(),
         disk,
+        is_called,
         stopped: None,
     };
-    let mut obstacle = obstacle.unwrap_or_else(|| watch::channel(None).1);
-    shell.note_obstacle(obstacle.borrow_and_update().clone());
+    let mut archive = archive.unwrap_or_else(|| watch::channel(ArchiveContents::Empty).1);
+    shell.note_archive(&archive.borrow_and_update().clone());
     let mut connections = JoinSet::new();
     let mut ticked_at = shell.started;
     let mut alert_until = shell.started;
@@ -295,7 +265,7 @@ async fn run(
             }
             Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
             Some(event) = answered.recv() => shell.step(event),
-            Ok(()) = obstacle.changed() => shell.note_obstacle(obstacle.borrow().clone()),
+            Ok(()) = archive.changed() => shell.note_archive(&archive.borrow().clone()),
             Some((address, why)) = found_incompatible.recv() => shell.note_incompatible(address, why)?,
             outcome = written.recv() => {
                 let ticket = outcome.ok_or(Error::DiskThread)??;
@@ -378,16 +348,26 @@ struct Shell {
     zone: Option<String>,
     progress: ThreadProgress,
     disk: Disk,
+    is_called: Arc<AtomicBool>,
     stopped: Option<StopReason>,
     log: OperatorLog,
 }
 
 impl Shell {
-    fn note_obstacle(&mut self, obstacle: Option<String>) {
-        if let Some(what) = obstacle.as_ref().filter(|_| self.member.record().accepted.is_none()) {
-            warn!("this machine is empty, and waits for {what}");
+    fn note_archive(&mut self, contents: &ArchiveContents) {
+        self.step(Event::Obstacle(contents.waits_for()));
+        if self.member.record().accepted.is_none() {
+            let what = self.member.why_no_leader();
+            warn!("this server is empty. Unless it finds a running cluster, it waits for {what}");
         }
-        self.step(Event::Obstacle(obstacle));
+        self.name_recording();
+    }
+
+    /// Names the cluster in the recordings of this process, unless its node does that.
+    fn name_recording(&self) {
+        if let Some(state) = self.member.record().state().filter(|_| self.node.is_none()) {
+            recording::set_name(None, &state.cluster.to_string());
+        }
     }
 
     /// Warns of a server with an incompatible release. Fails if this server has no registry, and such servers are a
@@ -405,7 +385,7 @@ impl Shell {
 
     fn call(
         &mut self,
-        Dialer { who, is_relayed }: &Dialer,
+        Dialer { who, is_relayed, expects_cluster }: &Dialer,
         request: RegistryRequest,
         responder: Responder<RegistryResponse>,
     ) {
@@ -425,6 +405,13 @@ impl Shell {
             let for_machines = needed == Authority::Machine;
             return responder
                 .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
+        }
+        // Observers look for their cluster with this call. One that knows its id may have the last copy of the data.
+        if matches!(
+            (&request, who),
+            (RegistryRequest::Nodes {}, Principal::Machine | Principal::Observer)
+        ) {
+            self.member.note_caller(*expects_cluster);
         }
         if let RegistryRequest::Trace { fetch } = &request {
             // A node's trace has keys, so the node must check the caller.
@@ -497,6 +484,7 @@ impl Shell {
         if let Some((cluster, _)) = self.leader_to_ask() {
             self.known.set_id(cluster);
         }
+        self.is_called.store(self.member.is_called(), Ordering::Relaxed);
         self.log.note(self.member.core());
         for effect in effects {
             self.act(effect);

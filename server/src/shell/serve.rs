@@ -14,6 +14,7 @@ type Inbox<Req, Resp> = mpsc::UnboundedSender<(Dialer, Req, Responder<Resp>)>;
 pub(super) struct Dialer {
     pub(super) who: Principal,
     pub(super) is_relayed: bool,
+    pub(super) expects_cluster: bool,
 }
 
 /// Serves a connection, and returns the service that it was for.
@@ -23,7 +24,11 @@ pub(super) async fn serve<Req: Message, Resp: Message>(
 ) -> Service {
     let address = accepted.origin();
     let service = accepted.service();
-    let caller = Dialer { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
+    let caller = Dialer {
+        who: accepted.peer().clone(),
+        is_relayed: accepted.is_relayed(),
+        expects_cluster: accepted.expects_cluster(),
+    };
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
         // Sending fails only when the server stops. The caller then learns that no response will come.

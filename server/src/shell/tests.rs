@@ -30,7 +30,9 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         relay: None,
         keeper: None,
         has_retired_data: false,
-        obstacle: None,
+        is_trial: true,
+        archive: None,
+        is_called: Arc::default(),
     };
     (Server::open(&config).unwrap(), port, address)
 }
@@ -38,14 +40,13 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
 #[tokio::test]
 async fn a_server_whose_disk_thread_dies_stops() {
     let dir = tempfile::tempdir().unwrap();
-    let (Server { start, known, progress, .. }, port, _) = open(dir.path()).await;
+    let (Server { start, known, config, .. }, port, _) = open(dir.path()).await;
     let listener = Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
     // The server writes its record as soon as it becomes the leader.
     let running = run(
-        (start, None),
-        (known, None),
-        None,
-        progress,
+        start,
+        known,
+        config,
         |_| panic!("the disk thread dies"),
         listener,
         std::future::pending(),
@@ -78,8 +79,8 @@ async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
         node: None,
         connections_max: 1,
     });
-    server.relay = Some(relay);
-    let hello = Hello::new(Service::Registry, server.cluster().unwrap());
+    server.config.relay = Some(relay);
+    let hello = Hello::new(Service::Registry, server.start.new.cluster);
     tokio::spawn(work);
     tokio::spawn(server.run(port, Box::pin(std::future::pending())));
     let dial = move |address: String| async move {

@@ -31,8 +31,7 @@ pub(crate) struct Plan {
     pub(crate) nodes_max: u32,
     /// The number of registry members.
     pub(crate) server_count: u32,
-    /// The number of initial nodes that share a machine with a server. These nodes count towards the cluster's size
-    /// from the first start.
+    /// The number of nodes that `quorate init` finds. Zero if the only server is a trial, which founds itself.
     pub(crate) founders: u32,
     pub(crate) observers: u32,
     /// The longest time between two faults of observers.
@@ -126,7 +125,12 @@ impl Plan {
             nodes,
             nodes_max: nodes + 2,
             server_count,
-            founders: if rng.percent(70) { nodes.min(server_count) } else { 0 },
+            founders: rng.one_of(&[
+                nodes,
+                nodes,
+                nodes.min(server_count),
+                u32::from(server_count > 1),
+            ]),
             observers: rng.one_of(&[0, 0, 0, 1, 1, 2]),
             observer_fault_gap_ms: rng.one_of(&[400, 1_500, 5_000]),
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),

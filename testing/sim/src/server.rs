@@ -118,6 +118,7 @@ impl Server {
                 record,
                 address: address(server_id),
                 servers,
+                is_trial: plan.founders == 0,
                 new,
                 node_cluster: None,
                 has_node,
@@ -174,11 +175,11 @@ impl Server {
         self.old_disk = Some(std::mem::replace(&mut self.start.record, next));
     }
 
-    /// Replaces the disk with an empty one. The server then behaves as if it ran beside a node of the old cluster, so
-    /// it does not found a new cluster.
+    /// Replaces the disk with an empty one. A trial then behaves as if it ran beside a node of the old cluster, so
+    /// that it does not found a new one.
     pub(crate) fn lose_disk(&mut self, cluster: ClusterId, rng: &mut SeededRng) {
         self.start.record = Record::empty(DiskId(u128::from(rng.next_u64())));
-        self.start.node_cluster = Some(cluster);
+        self.start.node_cluster = self.start.is_trial.then_some(cluster);
         self.old_disk = None;
         self.retired.clear();
     }
@@ -202,7 +203,7 @@ impl Server {
         self.start.record = record;
     }
 
-    /// Answers a recovery's survey.
+    /// Answers the survey of `quorate init` or `quorate recover`.
     pub(crate) fn survey(&self) -> MachineSurvey {
         let state = self.disk().state();
         let listed = state
@@ -217,6 +218,9 @@ impl Server {
             listed: listed.unwrap_or_else(|| self.start.servers.clone()),
             registry: self.disk().summary(),
             retired: self.retired.clone(),
+            is_empty: self.disk().is_empty(),
+            is_called: self.member().is_some_and(RegistryMember::is_called),
+            uptime: Millis(1_000),
             ..MachineSurvey::default()
         }
     }

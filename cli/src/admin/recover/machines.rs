@@ -1,11 +1,13 @@
-//! The calls of a recovery to the named machines.
+//! The calls of `quorate init` and `quorate recover` to the named machines.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
+use quorate_cli_io::connect::ClusterTarget;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{print_message, progress};
+use quorate_client::ErrorKind;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{CHUNK_BYTES, Disk, Founding, MachineSurvey};
@@ -20,6 +22,9 @@ use crate::sources::{CALL_TIMEOUT, answer, is_observer, survey};
 /// The time that a machine has to start again. It reads its whole state meanwhile.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time that the founders have to load the state and elect a coordinator.
+const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The new revision comes from the clock, so the clocks must agree this closely.
 const CLOCK_DIFFERENCE_MS_MAX: u64 = 60_000;
@@ -118,26 +123,30 @@ impl SurveyedMachine {
         }
     }
 
-    async fn found(&self, founding: &Founding) -> Result<(), Failure> {
-        let call = self.keeper.found(
-            within(RESTART_TIMEOUT),
-            self.survey.disk,
-            Box::new(founding.clone()),
-        );
-        answer(call.await).map_err(|why| self.failed("found the cluster", &why))?;
+    async fn order(&self, founding: &Founding) -> Result<(), Failure> {
+        let founding = Box::new(founding.clone());
+        let call = self.keeper.found(within(RESTART_TIMEOUT), self.survey.disk, founding);
+        answer(call.await).map_err(|why| self.failed("found the cluster", &why))
+    }
+
+    async fn wait_founded(&self, founding: &Founding) -> Result<(), Failure> {
         match self.restarted().await?.cluster == founding.cluster {
             true => Ok(()),
-            false => Err(self.failed("found the cluster", "another recovery has changed it")),
+            false => Err(self.failed(
+                "found the cluster",
+                "another command has changed it, or it has lost its disk",
+            )),
         }
     }
 }
 
 impl Machines {
-    pub(super) async fn survey(
+    /// Surveys these addresses, and asks the silent ones until the deadline.
+    pub(super) async fn ask(
         named: &[String],
         credentials: &Credentials,
         deadline: Instant,
-    ) -> Result<Self, Failure> {
+    ) -> Self {
         let mut all =
             Self { credentials: credentials.clone(), answered: Vec::new(), silent: Vec::new() };
         let found = join_all(
@@ -146,12 +155,36 @@ impl Machines {
         .await;
         for (address, found) in named.iter().zip(found) {
             match found {
-                // Two addresses can lead to one process.
-                Ok(machine) if all.all().any(|it| it.survey.disk == machine.survey.disk) => {}
-                Ok(machine) => all.answered.push(machine),
+                Ok(machine) => all.add(machine),
                 Err(why) => all.silent.push((address.clone(), why)),
             }
         }
+        all
+    }
+
+    fn add(&mut self, machine: SurveyedMachine) {
+        let Some(same) = self.all().find(|it| it.survey.disk == machine.survey.disk) else {
+            return self.answered.push(machine);
+        };
+        // Two addresses can lead to one process.
+        if (&same.survey.server, &same.survey.node)
+            != (&machine.survey.server, &machine.survey.node)
+        {
+            let why = format!(
+                "its data directory is a copy of that of {}; start it with another one",
+                same.address
+            );
+            self.silent.push((machine.address, why));
+        }
+    }
+
+    /// Like [`ask`](Self::ask), but fails if nobody answers.
+    pub(super) async fn survey(
+        named: &[String],
+        credentials: &Credentials,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        let all = Self::ask(named, credentials, deadline).await;
         if all.answered.is_empty() {
             let reasons: Vec<_> =
                 all.silent.iter().map(|(address, why)| format!("{address}: {why}")).collect();
@@ -233,12 +266,24 @@ impl Machines {
         Ok(Self { credentials: self.credentials.clone(), answered, silent: Vec::new() })
     }
 
-    /// Sends the first state to all nodes, and then starts all founders with it.
-    pub(super) async fn found(
+    /// Returns the founders in the sequence of `founding`.
+    fn in_turn(&self, founding: &Founding) -> impl Iterator<Item = &SurveyedMachine> {
+        let find = |id| self.founders().find(|it| it.survey.disk.id == id);
+        founding.founders.iter().filter_map(move |founder| find(founder.waits_as))
+    }
+
+    /// Reserves all founders, and sends the first state to all nodes. Once this has succeeded, no earlier command can
+    /// give any of them an order.
+    pub(super) async fn stage(
         &self,
         founding: &Founding,
         store: &mut Store,
     ) -> Result<(), Failure> {
+        for machine in self.in_turn(founding) {
+            let call =
+                machine.keeper.reserve(within(CALL_TIMEOUT), machine.survey.disk, founding.cluster);
+            answer(call.await).map_err(|why| machine.failed("found the cluster", &why))?;
+        }
         let mut offset = 0;
         for part in store.encoded(CHUNK_BYTES).map(Bytes::from) {
             for chunk in part.chunks(CHUNK_BYTES).map(|chunk| part.slice_ref(chunk)) {
@@ -260,7 +305,40 @@ impl Machines {
             }
         }
         progress("");
-        // Let every founder finish, even if another has failed.
-        join_all(self.founders().map(|it| it.found(founding))).await.into_iter().collect()
+        Ok(())
     }
+
+    /// Orders all founders at once. Each one finishes, even if another has failed.
+    pub(super) async fn order_all(&self, founding: &Founding) -> Result<(), Failure> {
+        let found = async |machine: &SurveyedMachine| {
+            machine.order(founding).await?;
+            machine.wait_founded(founding).await
+        };
+        join_all(self.founders().map(found)).await.into_iter().collect()
+    }
+
+    /// Orders the founders one at a time, and stops at the first refusal.
+    pub(super) async fn order_in_turn(&self, founding: &Founding) -> Result<(), Failure> {
+        for machine in self.in_turn(founding) {
+            machine.order(founding).await?;
+        }
+        try_join_all(self.founders().map(|it| it.wait_founded(founding))).await.map(drop)
+    }
+
+    /// Waits until the new cluster has a coordinator.
+    pub(super) async fn wait_available(&self, target: &ClusterTarget) -> Result<(), Failure> {
+        let client = target.client_of(&self.server_addresses())?;
+        match client.connection().committed(AVAILABLE_TIMEOUT).await {
+            // The users need not include the operator. Only a node that has loaded them can say so.
+            Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns a fresh id for a cluster or a disk.
+pub(super) fn random() -> u128 {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).expect("the system gives out randomness");
+    u128::from_le_bytes(bytes)
 }

@@ -7,13 +7,15 @@
 //! * `survey`: finds and reads the sources.
 //! * `shard`: refuses the state of a shard that does not belong on these machines.
 //! * `plan`: describes what is kept and what is lost.
+//! * `init`: `quorate init`, which founds a cluster from nothing with the same calls.
 
 mod machines;
 mod survey;
 mod shard;
 mod plan;
+mod init;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_admin::import::wrong_clock;
 use quorate_cli_io::address::server_address;
@@ -22,7 +24,6 @@ use quorate_cli_io::connect::ClusterTarget;
 use quorate_cli_io::data::time;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{confirm, json_line, print_data, print_message};
-use quorate_client::ErrorKind;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{Founding, StateSummary};
 use quorate_protocol::time::Timestamp;
@@ -31,14 +32,12 @@ use quorate_server::recovery::{Findings, founding};
 use quorate_store::Store;
 use serde_json::json;
 
-use self::machines::Machines;
+pub(crate) use self::init::init;
+use self::machines::{Machines, random};
 use self::plan::RecoveryJson;
 use self::survey::Survey;
 use crate::args::Recover;
 use crate::sources::RETIRED;
-
-/// The time that the founders have to load the state and elect a coordinator.
-const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 const RUN_AGAIN: &str = "no data was deleted; run the same command again";
 
@@ -134,13 +133,9 @@ async fn found(
     );
     let founding = founding(&waiting.surveys(), (settings, first), random);
     store.start_successor(founding.site(), first, now);
-    waiting.found(&founding, &mut store).await?;
-    let client = target.client_of(&waiting.server_addresses())?;
-    match client.connection().committed(AVAILABLE_TIMEOUT).await {
-        // The recovered users need not include the operator. Only a node that has loaded them can say so.
-        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
-        _ => {}
-    }
+    waiting.stage(&founding, &mut store).await?;
+    waiting.order_all(&founding).await?;
+    waiting.wait_available(target).await?;
     let keys = counted(store.keys(), "key");
     print_message(&format!(
         "recovered: cluster {} has {keys}, and starts at revision {}",
@@ -197,10 +192,4 @@ async fn delete_retired(machines: &Machines, yes: bool, format: Format) -> Resul
         machine.delete(&retired.name).await?;
     }
     finish("deleted")
-}
-
-fn random() -> u128 {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the system gives out randomness");
-    u128::from_le_bytes(bytes)
 }

@@ -133,6 +133,9 @@ pub(super) fn describe(
             counted(source.state.keys, "key"),
             source.state.end.revision
         ),
+        None if store.access_is_on() => {
+            "Start without any keys, and with only the user root.".to_owned()
+        }
         None => "Start without any keys or users.".to_owned(),
     });
     lines.extend(losses(findings, source, store, kept.is_some()));

@@ -84,7 +84,7 @@ impl Survey {
             Some(name) if Address::is_meant(name) => {
                 Wanted::Source(survey.read_named_archive(name, &args.key, until).await?)
             }
-            Some(name) => Wanted::Source(survey.read_other(name).await?),
+            Some(name) => Wanted::Source(survey.read_other(name, args.all_shards_lost).await?),
         };
         Ok(survey)
     }
@@ -196,7 +196,7 @@ impl Survey {
         })
     }
 
-    async fn read_other(&mut self, name: &str) -> Result<usize, Failure> {
+    async fn read_other(&mut self, name: &str, all_shards_lost: bool) -> Result<usize, Failure> {
         if is_backup(name) {
             if !self.shards.is_empty() {
                 return Err(Failure::refused(
@@ -204,7 +204,7 @@ impl Survey {
                 )
                 .hint("see docs/runbooks/shard-lost.md"));
             }
-            let (saved, saved_at) = read_backup(name)?;
+            let (saved, saved_at) = read_backup(name, all_shards_lost)?;
             let index = self.add_read(name.to_owned(), saved);
             self.findings.sources[index].saved_at = saved_at;
             return Ok(index);
@@ -265,9 +265,23 @@ impl Survey {
         self.findings.sources.iter().map(|it| it.state).collect()
     }
 
-    /// Reads the whole state of a source.
+    /// Reads the whole state of a source. With TLS, an empty state gets root, also if damage has emptied it.
     pub(super) async fn load(&mut self, kept: Option<usize>) -> Result<Store, Failure> {
-        let Some(index) = kept else { return Ok(Store::new()) };
+        let mut store = match kept {
+            Some(index) => self.load_source(index).await?,
+            None => Store::new(),
+        };
+        if self.credentials.tls.is_some()
+            && store.is_new()
+            && store.is_empty()
+            && !store.access_is_on()
+        {
+            store.add_root();
+        }
+        Ok(store)
+    }
+
+    async fn load_source(&mut self, index: usize) -> Result<Store, Failure> {
         let place = match &mut self.origins[index] {
             Origin::Files(place) => place,
             Origin::Read(store) => {

@@ -38,12 +38,12 @@ impl Health {
     }
 
     fn alone_in_list(&self) -> Option<Finding> {
-        let alone = self.found.alone_in_list.join(" and ");
+        let alone = self.found.trials.join(" and ");
         let members: Vec<_> = self.registry_members().iter().map(|it| &*it.address).collect();
         (members.len() > 1 && !alone.is_empty()).then(|| {
             let what = format!(
-                "{alone} lists no other machine in --cluster, so it would create a second cluster if \
-                 it started with an empty disk while the other machines are unreachable"
+                "{alone} has no --cluster list, so it would create a second cluster if \
+                 it started with an empty disk"
             );
             let remedy = format!("restart it with --cluster {}", members.join(","));
             kinds::ALONE_IN_LIST.found(what).remedy(remedy)

@@ -173,10 +173,7 @@ impl Health {
         }
         let Some(view) = &self.view else {
             if self.is_unformed() {
-                return Some(
-                    "the cluster has not formed yet, or its other machines do not answer"
-                        .to_owned(),
-                );
+                return Some("no cluster has formed on the machines that answer".to_owned());
             }
             return Some(
                 self.lost_majority().unwrap_or_else(|| "there is no coordinator".to_owned()),

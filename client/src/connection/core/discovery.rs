@@ -65,6 +65,8 @@ pub(super) struct Discovery {
     answered_at: Option<Moment>,
     /// The failures of the last round, if no process answered in it.
     silence: Option<BTreeMap<Address, Failure>>,
+    /// Processes answered in the last round, and none of them belongs to a cluster.
+    are_all_empty: bool,
     /// The address that the last round waited for, and for how much longer than for the first response.
     pub(super) slowest: Option<(Address, Millis)>,
     round: Option<DiscoveryRound>,
@@ -112,6 +114,7 @@ impl Discovery {
             nodes: BTreeMap::new(),
             answered_at: None,
             silence: None,
+            are_all_empty: false,
             slowest: None,
             round: None,
             rounds_begun: 0,
@@ -206,6 +209,11 @@ impl Discovery {
         match (self.silence.as_ref().map(explain_silence), &self.target) {
             (Some(ConnectError::Unavailable { why }), _) => why,
             (Some(refused), _) => refused.to_string(),
+            (None, _) if self.are_all_empty => {
+                "the machines that answer are empty; they wait for `quorate init` if they are a new cluster, for `quorate \
+                 recover` if they have lost their disks, or for `quorate machine add`"
+                    .to_owned()
+            }
             (None, Some(CoordinatorTarget { node, address, .. })) => {
                 format!("the coordinator, {node} at {address}, is not responding")
             }
@@ -368,6 +376,8 @@ impl Discovery {
             }
         }
         self.asks_everyone |= self.given.iter().all(|address| failures.contains_key(address));
+        let is_empty = |found: &FindAnswer| found.cluster == ClusterId::default();
+        self.are_all_empty = !answers.is_empty() && answers.values().all(is_empty);
         self.silence = answers.is_empty().then_some(failures);
         // Ignore the addresses reported by a process that has no cluster id, because those addresses could belong to
         // any cluster.

@@ -14,6 +14,10 @@ crate::kinds! {
     PORT_CERTIFICATE_EXPIRING = "port_certificate_expiring", Warning, Machine,
         "A port's own certificate, such as that of `--etcd-cert`, expires within 30 days, or has expired.",
         "get a new certificate from its issuer, and replace the files; no restart is needed";
+    NO_CLUSTER = "no_cluster", Unready, Machine,
+        "The machine is empty, and has neither founded nor joined a cluster.",
+        "for a new cluster, run `quorate init`; if the cluster has lost its disks, run `quorate recover`; to join a \
+         running cluster, run `quorate machine add`";
     NODE_CATCHING_UP = "node_catching_up", Unready, Machine,
         "The node or observer does not have the cluster's data yet, or the node is not a member yet.",
         "wait; if this persists while the cluster is available, check the machine's log";
@@ -51,6 +55,10 @@ crate::kinds! {
     SHARD_SUSPENDED = "shard_suspended", Unready, Cluster,
         "The shard has lost data, and serves no keys until an operator resumes it.",
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
+    SHARD_DISPLACED = "shard_displaced", Unready, Cluster,
+        "The cluster is no shard, but runs at the addresses of one. It serves no keys.",
+        "save its keys with `quorate export FILE --from ADDRESS`, empty it with `quorate recover --from nothing`, and make \
+         it replace that shard; see docs/runbooks/shard-lost.md";
     STATES_DIFFER = "states_differ", Unready, Cluster,
         "No majority of the nodes has the same data, so reads and writes fail.",
         "start the machines that are down, but do not wipe, replace or stop any; if this persists, see \
@@ -102,7 +110,7 @@ crate::kinds! {
         "if the machine is no longer part of the cluster, remove its address from --server; otherwise check the \
          network";
     ALONE_IN_LIST = "alone_in_list", Degraded, Cluster,
-        "A machine's `--cluster` lists only itself. With an empty disk, it would create a second cluster.",
+        "A machine has no `--cluster` list. With an empty disk, it would create a second cluster.",
         "restart it with all registry members in --cluster";
     NOT_IN_REGISTRY = "not_in_registry", Warning, Cluster,
         "The `--cluster` lists, or the running machines, differ from the registry members.",
@@ -123,8 +131,7 @@ crate::kinds! {
          docs/guides/tls-and-access-control.md";
     ACCESS_OFF = "access_off", Advice, Cluster,
         "The cluster uses TLS, but every client with a certificate has full access.",
-        "enable access control with `quorate user add root`, or with `quorate auth enable` if the user root already \
-         exists";
+        "enable access control with `quorate auth enable`, or with `quorate user add root` if there is no user root";
     MIXED_VERSIONS = "mixed_versions", Advice, Cluster,
         "The nodes run different releases. A release is compatible only with the previous and the next one.",
         "upgrade the older nodes; see docs/guides/upgrades.md";

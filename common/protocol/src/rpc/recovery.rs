@@ -6,13 +6,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::EntryId;
-use crate::ids::{ClusterId, DiskId, Epoch, Fingerprint, NodeId, Revision};
+use crate::ids::{ClusterId, DiskId, Epoch, Fingerprint, Index, NodeId, Revision};
 use crate::lineage::{Lineage, SavedPosition};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
 use crate::settings::Settings;
 use crate::shard::{ADDRESSES_MAX, Site};
-use crate::time::Timestamp;
+use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, NODES_MAX, View};
 
 /// The maximum size of the bytes in one `read` or `stage`.
@@ -26,7 +26,7 @@ pub const FILES_MAX: usize = 1 << 16;
 pub trait Recovery {
     /// Sent by a process that has met another cluster at one of its configured addresses.
     async fn identify() -> Box<Identity>;
-    /// Sent by `quorate recover`, like all calls below. Changes nothing.
+    /// Sent by `quorate init` and `quorate recover`, like the calls below. Changes nothing.
     async fn survey() -> Result<Box<MachineSurvey>, String>;
     /// Lists the files of the node's or the observer's data with this [name](Disk::name), live or retired.
     async fn list(data: String) -> Result<FileList, String>;
@@ -35,6 +35,9 @@ pub trait Recovery {
     /// Makes the process stop acting for its cluster, set its data aside, and start again empty. Refused unless the
     /// process still has this disk.
     async fn retire(seen: Disk) -> Result<(), String>;
+    /// Reserves the empty process for the new cluster `cluster`. From now on, it refuses the state and the founding of any
+    /// cluster that has reserved it earlier. The reservation ends with the process.
+    async fn reserve(seen: Disk, cluster: ClusterId) -> Result<(), String>;
     /// Stores the next chunk of the first state of the new cluster `cluster`.
     async fn stage(seen: Disk, cluster: ClusterId, offset: u64, bytes: Bytes)
     -> Result<(), String>;
@@ -69,7 +72,7 @@ pub struct Identity {
     /// The servers of the process's cluster, as far as it knows.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub servers: Vec<String>,
-    /// Whether this is a server with a registry in which no node has ever registered.
+    /// Whether this is a server with a registry that has had no leader, or in which no node has ever registered.
     pub is_unused: bool,
 }
 
@@ -99,8 +102,47 @@ pub struct MachineSurvey {
     pub retired: Vec<Retired>,
     /// The address of the process's archive.
     pub archive: Option<String>,
+    pub archive_contents: ArchiveContents,
+    /// Whether the process has no live data, or only that of a `quorate init` whose registry has had no leader.
+    pub is_empty: bool,
+    /// Whether a process of an existing cluster has called the server, although that is empty.
+    pub is_called: bool,
+    /// Whether the server was started with `--alphanumeric`.
+    pub alphanumeric: bool,
+    /// The newest state machine version that the process supports.
+    pub supported_version: u32,
+    pub uptime: Millis,
     pub free_bytes: Option<u64>,
     pub time: Timestamp,
+}
+
+/// What a process has found in its archive before it belonged to a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ArchiveContents {
+    /// The archive is empty, or there is none.
+    #[default]
+    Empty,
+    Data,
+    /// The archive could not be listed, for this reason.
+    Unknown(String),
+}
+
+impl ArchiveContents {
+    /// Describes what an empty process waits for, if an empty cluster could hide the data of this archive.
+    #[must_use]
+    pub fn waits_for(&self) -> Option<String> {
+        match self {
+            Self::Empty => None,
+            Self::Data => Some(
+                "the other machines or a recovery, because the archive has data. If the machines have lost their \
+                 disks, run `quorate recover`. To start another cluster, give it another path"
+                    .to_owned(),
+            ),
+            Self::Unknown(why) => {
+                Some(format!("the archive, which may have the data of a cluster: {why}"))
+            }
+        }
+    }
 }
 
 /// The revision that a running node has applied, and which is therefore committed.
@@ -168,7 +210,7 @@ impl StateSummary {
     }
 }
 
-/// The first configuration of a recovered cluster.
+/// The first configuration of a cluster that `quorate init` or `quorate recover` founds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub cluster: ClusterId,
@@ -183,6 +225,9 @@ pub struct Founding {
 }
 
 impl Founding {
+    /// The last entry of the first state after `quorate init`. After a recovery, its index is far higher.
+    pub const FIRST_ENTRY: EntryId = EntryId { epoch: Epoch(1), index: Index(1) };
+
     /// Returns the new cluster's entry for a shard map.
     #[must_use]
     pub fn site(&self) -> Site {

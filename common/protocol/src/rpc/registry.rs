@@ -303,6 +303,8 @@ pub struct ServerStatus {
     /// The `--cluster` list of this server.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub listed: Vec<String>,
+    /// Whether this server is a trial, which founds a cluster by itself whenever its disk is empty.
+    pub is_trial: bool,
     /// The servers that are running and asking the leader to join the registry, but have not been added.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub applicants: Vec<String>,

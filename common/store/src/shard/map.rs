@@ -231,12 +231,6 @@ impl Store {
         Ok(Answer::Shard(ShardAnswer::Added(id)))
     }
 
-    /// Returns whether this store could become a shard: it has no keys, leases, cursors or users.
-    pub(super) fn is_empty(&self) -> bool {
-        let is_data = |key: Key| SystemKey::of(&key) != Some(SystemKey::StateMachineVersion);
-        self.leases.iter().len() == 0 && !self.records.keys(&Range::all()).any(is_data)
-    }
-
     pub(super) fn sync(
         &mut self,
         you: ShardId,

@@ -479,6 +479,12 @@ impl Accepted {
         self.hello.service
     }
 
+    /// Returns whether the dialer expects a particular cluster.
+    #[must_use]
+    pub fn expects_cluster(&self) -> bool {
+        self.hello.cluster != ClusterId::default()
+    }
+
     #[must_use]
     pub fn origin(&self) -> Origin {
         self.dialer.origin

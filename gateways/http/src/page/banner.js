@@ -35,6 +35,8 @@ export function showCluster(cluster) {
     show('bad', 'Unknown', 'This machine cannot tell whether the cluster is available', sentence(cluster.outage), [
       'Check the network between this machine and the others.', 'Open the dashboard of another machine.', doctor(), ...others,
     ])
+  } else if (!cluster.cluster && worst) {
+    show('bad', 'No cluster', 'This machine belongs to no cluster', worst, others)
   } else {
     show('bad', 'Unavailable', 'The cluster is unavailable', sentence(cluster.outage), [
       ...outageAdvice(cluster), ...others,

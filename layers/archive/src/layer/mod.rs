@@ -22,6 +22,7 @@ use std::time::Duration;
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_machine::{ArchiveState, Assembly, Layer};
+use quorate_protocol::rpc::recovery::ArchiveContents;
 use quorate_protocol::time::Millis;
 use quorate_transport::listen::own_node::Standing;
 use quorate_transport::{KnownCluster, Link, OwnNode, Service};
@@ -40,6 +41,9 @@ use crate::core::{Archive, ArchiveKey, Error, Job, Schedule, Uploader};
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
+/// The time between two listings of the archive, while the node has no cluster.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The pause before the key file is read again.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -52,7 +56,7 @@ pub struct Archiver {
     address: Address,
     key: KeyArgs,
     schedule: Schedule,
-    obstacle: watch::Sender<Option<String>>,
+    contents: watch::Sender<ArchiveContents>,
 }
 
 impl Archiver {
@@ -72,12 +76,13 @@ impl Archiver {
                 "the archive would have over two million objects; raise --archive-interval, or lower --archive-keep",
             );
         }
-        let obstacle = watch::Sender::new(Some("the archive to answer".to_owned()));
+        let contents =
+            watch::Sender::new(ArchiveContents::Unknown("it has not answered yet".to_owned()));
         Ok(Some(Self {
             address,
             key: args.key.clone(),
             schedule: Schedule::new(interval, keep),
-            obstacle,
+            contents,
         }))
     }
 }
@@ -86,7 +91,7 @@ impl Layer for Archiver {
     fn archive(&self) -> Option<ArchiveState> {
         Some(ArchiveState {
             address: self.address.to_string(),
-            obstacle: self.obstacle.subscribe(),
+            contents: self.contents.subscribe(),
         })
     }
 
@@ -136,29 +141,31 @@ impl Task {
     }
 
     async fn check(&self) -> Result<(), Error> {
-        let Archiver { address, obstacle, .. } = &self.options;
+        let archive = Archive::new(self.list().await?, self.key()?);
+        archive.bucket.probe().await?;
+        let mut standing = self.node.standing();
+        // `quorate init` may come much later, and must not rely on an old listing.
+        while timeout(LIST_INTERVAL, standing.wait_for(|it| it.node.is_some())).await.is_err() {
+            self.list().await?;
+        }
+        archive.check_key(self.cluster.id()).await
+    }
+
+    /// Opens the archive, and publishes whether it has data.
+    async fn list(&self) -> Result<Storage, Error> {
+        let Archiver { address, contents, .. } = &self.options;
         let listed = async {
             let archive = Archive::new(Storage::open(address).await?, ArchiveKey::NONE);
-            Ok((archive.clusters().await?, archive.bucket))
+            Ok::<_, Error>((archive.clusters().await?, archive.bucket))
         }
         .await;
-        let what = match &listed {
-            Ok((clusters, _)) if clusters.is_empty() => None,
-            Ok(_) => Some(format!(
-                "the other machines or a recovery, because the archive {address} has data. If the machines have lost \
-                 their disks, run `quorate recover`. To start another cluster, give it another path"
-            )),
-            Err(error) => {
-                Some(format!("the archive, which may have the data of a cluster: {error}"))
-            }
+        let found = match &listed {
+            Ok((clusters, _)) if clusters.is_empty() => ArchiveContents::Empty,
+            Ok(_) => ArchiveContents::Data,
+            Err(error) => ArchiveContents::Unknown(error.to_string()),
         };
-        obstacle.send_if_modified(|known| std::mem::replace(known, what.clone()) != what);
-        let (_, bucket) = listed?;
-        let archive = Archive::new(bucket, self.key()?);
-        archive.bucket.probe().await?;
-        // The wait cannot fail, because the channel's sender lives as long as the node's handle.
-        drop(self.node.standing().wait_for(|it| it.node.is_some()).await);
-        archive.check_key(self.cluster.id()).await
+        contents.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
+        Ok(listed?.1)
     }
 
     fn key(&self) -> Result<ArchiveKey, Error> {

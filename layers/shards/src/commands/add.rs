@@ -10,7 +10,6 @@ use quorate_admin::shards::{copy_settings, site_of};
 use quorate_admin::{Access, NodeReport, Operator};
 use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand, USERS_MAX};
 use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
-use quorate_protocol::command::STATE_MACHINE_VERSION_MIN;
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
@@ -24,7 +23,7 @@ use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{CommandOutput, confirm, print_message};
 
-const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own --cluster list. \
+const UNREACHABLE: &str = "start the new shard with `quorate serve`, its own --cluster list and `quorate init`. \
     If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \
     certificates must come from this cluster's certificate authority";
 
@@ -33,10 +32,6 @@ const FIRST_LOST: &str = "if shard 1 is permanently lost, see `quorate shard add
 
 /// The time within which every shard probes the first shard, even if its previous probe is still waiting for an answer.
 const FIRST_CONTACT_TIME: Duration = Duration::from_secs(15);
-
-/// The maximum size of the state of an empty cluster. An empty cluster can hold one record, for the state machine
-/// version. Two records would exceed this size.
-const VERSION_RECORD_BYTES_MAX: u64 = 400;
 
 /// The result of adding a cluster to the map.
 pub enum Entered {
@@ -90,6 +85,7 @@ pub async fn enter(
     let own = site_of(&shards.first().client, STATUS_TIMEOUT).await?;
     let (addresses, client) = connect_new(target, addresses, timeout).await?;
     let new = site_of(&client, STATUS_TIMEOUT).await?;
+    check_no_trial(&shards.first().client).await?;
     let known = shards.map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
     match known {
         Some((id, site)) if sorted(site.addresses.clone()) == new.addresses => {
@@ -149,11 +145,6 @@ async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
 }
 
 fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
-    let version_bytes = if node.state_machine_version > STATE_MACHINE_VERSION_MIN {
-        VERSION_RECORD_BYTES_MAX
-    } else {
-        0
-    };
     let why = match node.shard {
         Some(id) => format!(
             "is {id} of another sharded cluster, or was removed from this one (if you have just recovered it, keep its data, \
@@ -162,7 +153,7 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
         ),
         None if node.keys > 0 => format!("is not empty: it has {}", counted(node.keys, "key")),
         None if node.memory.leases > 0 => "is not empty: it has leases".to_owned(),
-        None if node.memory.keys > version_bytes => {
+        None if !node.is_empty => {
             "is not empty: it has users, roles, cursors or devices".to_owned()
         }
         None => return Ok(()),
@@ -195,7 +186,7 @@ pub(super) async fn wait_for_all_nodes(shard: &Shard, timeout: Duration) -> Resu
     }
 }
 
-/// Connects to a cluster that is not a shard yet. It has no users, so it would refuse a login.
+/// Connects to a cluster that is not a shard yet. It has no users with passwords, so it would refuse a login.
 async fn connect_new(
     target: &ClusterTarget,
     addresses: &[String],
@@ -206,7 +197,18 @@ async fn connect_new(
     let other = ClusterTarget { credentials, ..ClusterTarget::plain(addresses, UNREACHABLE) };
     let client =
         other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
+    check_no_trial(&client).await?;
     Ok((other.addresses, client))
+}
+
+/// Refuses a cluster that would found itself again if it lost its disk. It would then answer for the keys of all shards.
+async fn check_no_trial(cluster: &Router) -> Result<(), Failure> {
+    let trials = Operator::new(cluster).status(STATUS_TIMEOUT).await.trials;
+    let Some(address) = trials.first() else { return Ok(()) };
+    Err(Failure::refused(format!(
+        "{address} has no --cluster list, so it would found a new cluster if it lost its disk"
+    ))
+    .hint(format!("first restart it with --cluster {address}")))
 }
 
 /// Copies the settings and the revoked certificates to a new shard. A shard trusts every machine that is not on its own

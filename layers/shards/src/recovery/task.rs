@@ -187,7 +187,7 @@ impl Host for OwnShard {
 }
 
 /// Looks for a new cluster at the addresses of a silent shard, and tells its nodes that they have displaced that shard.
-/// Machines that all restart with empty disks found such a cluster, which would otherwise answer for every key.
+/// A mistaken `quorate init` or `quorate recover` founds such a cluster, which would otherwise answer for every key.
 async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
     let links = silent.connection().links();
     loop {

@@ -1,11 +1,15 @@
 //! Tests the rules that keep an empty server from founding a second cluster.
 
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::registry::Identity;
+
 use super::single::*;
 use super::*;
 
 /// Returns the cluster that the server reports to its peers.
 fn reported_cluster(it: &mut Single) -> Option<ClusterId> {
-    match it.request(PeerRequest::Poll(disk(9), Vec::new())) {
+    match it.request(PeerRequest::Poll(disk(9), false)) {
         Some(PeerResponse::PeerStatus(status)) => status.cluster,
         other => panic!("{other:?}"),
     }
@@ -17,23 +21,50 @@ fn unlisted_by(peer: u32) -> PeerStatus {
 }
 
 #[test]
-fn no_registry_is_founded_if_a_server_belongs_to_a_cluster() {
-    assert_eq!(Single::empty(1, 3).time_to_campaign(empty), Some(0));
-    let status = |peer| PeerStatus { cluster: (peer == 3).then_some(ClusterId(8)), ..empty(peer) };
-    assert_eq!(Single::empty(1, 3).time_to_campaign(status), None);
+fn only_a_trial_that_hides_no_data_founds_itself() {
+    type Change = fn(&mut Single);
+    let table: [(Change, bool); 5] = [
+        (|_| (), true),
+        (|it| it.member.start.is_trial = false, false),
+        (|it| it.member.start.has_retired_data = true, false),
+        (|it| it.member.start.node_cluster = Some(ClusterId(8)), false),
+        (|it| it.step(Event::Obstacle(Some("the archive".to_owned()))), false),
+    ];
+    for (number, (change, founds)) in table.into_iter().enumerate() {
+        let mut it = Single::empty(1, 0);
+        it.member.start.is_trial = true;
+        change(&mut it);
+        it.wait(1_000);
+        assert_eq!(it.leads(), founds, "case {number}");
+    }
 }
 
 #[test]
-fn no_registry_is_founded_on_an_outdated_response() {
-    let mut it = Single::empty(1, 3);
-    it.wait(0);
-    it.report(2, empty(2));
-    it.fail(3, Silence::NoListener);
-    it.wait(600);
-    it.report(3, empty(3));
-    assert!(!it.is_candidate());
-    it.report(2, empty(2));
-    assert!(it.is_candidate());
+fn an_empty_server_notes_the_calls_of_an_existing_cluster_but_not_those_of_an_unfinished_init() {
+    let register = |position| {
+        let identity = Some(Identity { position, ..Identity::default() });
+        let registering = RegisterRequest { identity, ..RegisterRequest::default() };
+        Event::Call(CallId(1), RegistryRequest::Register { registering })
+    };
+    let from_peer = |request| Event::PeerRequest(CallId(1), disk(9), request);
+    let table = [
+        (from_peer(PeerRequest::Poll(disk(2), false)), false),
+        (from_peer(PeerRequest::Poll(disk(2), true)), true),
+        (from_peer(accept(KNOWN, state(1..=3))), true),
+        (register(EntryId::new(1, 1)), false),
+        (register(EntryId::new(2, 2)), true),
+        (Event::Call(CallId(1), RegistryRequest::CheckIn { node: NodeId(1) }), true),
+        (Event::Call(CallId(1), RegistryRequest::Status {}), false),
+    ];
+    for (event, is_called) in table {
+        let mut it = Single::empty(1, 3);
+        it.step(event.clone());
+        assert_eq!(it.member.is_called(), is_called, "{event:?}");
+    }
+    for (mut it, knows_cluster) in [(Single::founder(1, 3), false), (Single::member(1, 3), true)] {
+        it.wait(0);
+        assert_eq!(it.asked(2), Some(&PeerRequest::Poll(disk(1), knows_cluster)));
+    }
 }
 
 #[test]
@@ -51,8 +82,6 @@ fn an_empty_server_remembers_the_cluster_that_its_node_will_join() {
         (true, unlisted_by(1), true),
         (false, unlisted_by(1), false),
         (true, PeerStatus { leader: None, ..unlisted_by(1) }, false),
-        // The registry is being founded with this server. If that fails, the server must be free to try again.
-        (true, following(1), false),
     ];
     for (has_node, status, remembers) in cases {
         let mut it = Single::empty(2, 3);
@@ -77,22 +106,13 @@ fn an_empty_server_forwards_calls_only_while_its_peers_name_one_cluster() {
 
 #[test]
 fn only_a_single_server_registry_stops_when_another_cluster_calls() {
-    for (members, listed, stops) in [(1, 1, true), (3, 1, false), (1, 3, false), (3, 3, false)] {
+    for (members, listed, stops) in
+        [(1, 0, true), (1, 1, true), (3, 1, false), (1, 3, false), (3, 3, false)]
+    {
         let mut it = Single::member(1, members);
         it.member.start.servers = (1..=listed).map(address).collect();
         it.step(Event::CalledBy(ClusterId(8)));
         let has_stopped = matches!(it.stop, Some(StopReason::SecondCluster(ClusterId(8))));
         assert_eq!(has_stopped, stops, "{members} members, {listed} listed");
-    }
-}
-
-#[test]
-fn a_different_list_stops_no_server_once_a_registry_exists() {
-    let mut joining = Single::empty(2, 3);
-    joining.wait(0);
-    joining.report(1, unlisted_by(1));
-    for mut it in [Single::member(2, 3), joining] {
-        it.request(PeerRequest::Poll(disk(4), vec![address(2), address(4)]));
-        assert!(it.stop.is_none());
     }
 }

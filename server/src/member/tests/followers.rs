@@ -93,7 +93,7 @@ fn a_follower_polls_its_leader_often_and_the_others_rarely() {
     for _ in 0..40 {
         for (peer, count) in &mut polls {
             if let Some(request) = it.asked(*peer) {
-                assert_eq!(*request, PeerRequest::Poll(disk(2), Vec::new()));
+                assert_eq!(*request, PeerRequest::Poll(disk(2), true));
                 *count += 1;
                 it.report(*peer, following(*peer));
             }

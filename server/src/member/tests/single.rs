@@ -24,7 +24,7 @@ pub(super) fn state(members: impl IntoIterator<Item = u32>) -> State {
     let mut state = State::new(ClusterId(7), Settings::default());
     let registry_members =
         members.into_iter().map(|member| (disk(member), address(member))).collect();
-    state.found(registry_members, &BTreeSet::new());
+    state.found(registry_members);
     state
 }
 
@@ -40,8 +40,6 @@ pub(super) fn leaderless(peer: u32) -> PeerStatus {
         leader: None,
         is_registry_member: true,
         step: KNOWN,
-        has_node: false,
-        may_have_data: false,
     }
 }
 
@@ -88,6 +86,11 @@ impl Single {
         Self::new(member, listed, Record::empty(disk(member)))
     }
 
+    /// Creates the server `member` as `quorate init` has left it, on the servers 1 to `members`.
+    pub(super) fn founder(member: u32, members: u32) -> Self {
+        Self::new(member, members, founder_record(member, members))
+    }
+
     /// Creates the server `member` as one of the registry members 1 to `members`.
     pub(super) fn member(member: u32, members: u32) -> Self {
         let accepted = Some(Accepted { step: KNOWN, state: state(1..=members) });
@@ -113,6 +116,7 @@ impl Single {
             address: address(member),
             servers: (1..=listed).map(address).collect(),
             new: State::new(ClusterId(7), Settings::default()),
+            is_trial: false,
             node_cluster: None,
             has_node: false,
             has_retired_data: false,

@@ -11,12 +11,13 @@ fn assert_waits_for(it: &mut Single, expected: &str) {
 #[test]
 fn an_empty_server_reports_why_there_is_no_registry() {
     let mut it = Single::empty(2, 3);
-    it.wait(0);
-    it.report(1, empty(1));
-    let all = "all servers, because a new cluster needs every server to start";
-    assert_waits_for(&mut it, &format!("{all}; no response from s3:1"));
-    it.report(3, empty(3));
-    assert_waits_for(&mut it, "the servers to create a registry");
+    assert_waits_for(&mut it, "`quorate init` if this is a new cluster, or `quorate recover`");
+    it.request(PeerRequest::Poll(disk(1), true));
+    assert_waits_for(&mut it, "the cluster that has called this machine");
+    assert_waits_for(
+        &mut Single::founder(1, 3),
+        "all servers, because `quorate init` has not finished",
+    );
     it.member.start.node_cluster = Some(ClusterId(7));
     assert_waits_for(&mut it, "the servers of this cluster");
 }

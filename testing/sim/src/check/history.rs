@@ -21,7 +21,7 @@ use crate::snapshot::{load, snapshot_of};
 #[derive(Debug)]
 pub(crate) struct History {
     pub(crate) cluster: ClusterId,
-    /// The last entry of the first state. Zero unless a recovery has founded the cluster.
+    /// The last entry of the first state. Zero in a trial.
     pub(crate) first: EntryId,
     /// A snapshot of the first state.
     start: Vec<u8>,
@@ -79,7 +79,7 @@ impl History {
         let start = snapshot_of(&mut empty);
         Self {
             cluster,
-            first: EntryId::ZERO,
+            first: empty.applied(),
             start,
             fork: None,
             inherited: Vec::new(),

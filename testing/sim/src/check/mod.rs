@@ -112,7 +112,6 @@ impl Checks {
         checks.leases.is_enabled = plan.has_steady_clocks();
         checks.observers.checks_ages = plan.has_steady_clocks();
         checks.copies.is_enabled = !plan.settings.one_copy;
-        checks.copies.machines.extend(1..=plan.founders);
         checks
     }
 
@@ -139,6 +138,14 @@ impl Checks {
             .find_map(|(checker, wrong)| Some(Violation { checker, what: wrong.0.clone()? }))
     }
 
+    /// Starts from the `record` and the `first` state that `quorate init` has installed.
+    pub(crate) fn founded(&mut self, record: &Record, first: Store) {
+        let state = record.state().expect("a founder has a registry");
+        self.applied = applied::Applied::new(state.cluster, first);
+        self.spec.founded(state);
+        self.start_cluster(state);
+    }
+
     /// Checks a recovery. The checkers of machines then start anew from the founders' `record`, and those of clients continue.
     /// `lock_holder` is the lease of the lock in the `first` state.
     pub(crate) fn recovered(
@@ -155,6 +162,10 @@ impl Checks {
         self.leases.recovered(first, lock_holder);
         let state = record.state().expect("a founder has a registry");
         self.spec.recovered(record.step(), state);
+        self.start_cluster(state);
+    }
+
+    fn start_cluster(&mut self, state: &State) {
         self.durable = durable::Durable::default();
         self.floors = floors::Floors::default();
         self.epochs = epochs::Epochs::default();

@@ -16,6 +16,7 @@ use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition, Wa
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, Revision};
 use quorate_protocol::rpc::kv::Watch;
+use quorate_protocol::rpc::recovery::Founding;
 use quorate_store::Store;
 
 use super::FirstViolation;
@@ -97,7 +98,9 @@ impl Order {
     /// first unexplained watch would receive from this history.
     fn replay(&mut self, history: &History) -> Vec<KeyChange> {
         let mut store = history.state_after(0);
-        let first = Revision(history.first.index.0);
+        // A watch may begin before the first revision, unless that is where another cluster has ended.
+        let is_successor = history.first > Founding::FIRST_ENTRY;
+        let first = Revision(if is_successor { history.first.index.0 } else { 0 });
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
         for entry in history.entries.iter().cloned() {

@@ -57,7 +57,7 @@ pub(super) struct Committed {
 
 impl Cluster {
     pub(super) fn new(machines: Machines) -> Self {
-        let store = Store::with_limits(machines.plan.session_limits);
+        let store = machines.checks.applied.current().state_after(0);
         let condition = Condition::Intact;
         Self {
             machines,

@@ -131,7 +131,7 @@ impl Plan {
             nodes,
             nodes_max: nodes,
             server_count,
-            founders: server_count,
+            founders: nodes,
             observers: 0,
             observer_fault_gap_ms: 0,
             clients: 0,

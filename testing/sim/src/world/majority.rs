@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Chooses random servers to take down, so that the others are a bare majority. Chooses none while the registry
-    /// membership is changing.
+    /// membership is changing, or while `quorate init` still waits for the first leader.
     fn spare_servers(&mut self) -> Vec<Endpoint> {
         let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().disk_id).collect();
         let is_settled = self.servers.values().all(|server| {
@@ -102,6 +102,7 @@ impl World {
                 .disk()
                 .registry_members()
                 .is_some_and(|registry_members| registry_members.keys().eq(stores.iter()))
+                && !server.disk().is_empty()
         });
         let registry_members: Vec<_> =
             self.servers.keys().copied().map(Endpoint::ServerHost).collect();

@@ -318,6 +318,9 @@ impl World {
             rng,
         };
         world.advance_to(now);
+        if world.plan.founders > 0 {
+            world.init();
+        }
         for server_id in 1..=world.plan.server_count {
             world.start_server(server_id);
         }
@@ -352,9 +355,10 @@ impl World {
             let what = format!("not whole again in {HEALING_MS} ms: {}", self.describe());
             return Some(Violation { checker: "liveness", what });
         }
+        let changeable = |it: &Settings| (it.stop_grace_ms, it.history_keep_ms);
         if self
             .registry()
-            .is_some_and(|it| it.settings.stop_grace_ms != self.plan.settings.stop_grace_ms)
+            .is_some_and(|it| changeable(&it.settings) != changeable(&self.plan.settings))
         {
             self.figures.count("setting changed");
         }

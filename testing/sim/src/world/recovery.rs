@@ -1,4 +1,4 @@
-//! An operator who runs `quorate recover` until the cluster is available.
+//! An operator who runs `quorate init` once, and `quorate recover` until the cluster is available.
 //!
 //! The product reads the sources, makes every decision, and builds the first state. This module takes the place of the
 //! command's calls and of the keepers. A machine that has not answered retires its data as soon as the new cluster
@@ -6,8 +6,9 @@
 
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::{ClusterId, DiskId};
-use quorate_protocol::rpc::recovery::{Disk, Founding, MachineSurvey, Retired};
+use quorate_protocol::rpc::recovery::{Disk, Founder, Founding, MachineSurvey, Retired};
 use quorate_server::member::record::Record;
+use quorate_server::recovery::first::{first_founding, first_version};
 use quorate_server::recovery::{Choice, Findings, Obstacle, RecoverySource, founding};
 use quorate_store::Store;
 
@@ -64,6 +65,43 @@ impl Recovery {
 }
 
 impl World {
+    /// Founds the first cluster on machines that have not started yet.
+    pub(super) fn init(&mut self) {
+        let mut machines = self.machines();
+        machines.retain(|end| !matches!(end, Endpoint::Host(host) if *host > self.plan.founders));
+        let surveys: Vec<_> = machines.iter().map(|end| self.survey(*end)).collect();
+        let rng = &mut self.rng;
+        let planned = first_founding(&surveys, || u128::from(rng.next_u64()));
+        let mut founding = planned.expect("the machines are empty");
+        founding.cluster = self.plan.cluster;
+        founding.settings = self.plan.settings.clone();
+        let mut store = Store::with_limits(self.plan.session_limits);
+        store.start_first(
+            founding.first,
+            first_version(&surveys),
+            time_of_day(self.scheduler.now()),
+        );
+        let state = snapshot_of(&mut store);
+        self.checks.founded(&Record::founded(DiskId::default(), &founding), store);
+        for founder in &founding.founders {
+            self.install(founder, &founding, &state);
+        }
+    }
+
+    fn install(&mut self, founder: &Founder, founding: &Founding, state: &[u8]) {
+        if let Some((address, disk_id, node)) = &founder.node
+            && let Some(Endpoint::Host(host)) = end_of(address)
+        {
+            let it = self.hosts.get_mut(&host).expect("hosts are never removed");
+            it.install(&self.plan, (*disk_id, founding.cluster, *node), state);
+        }
+        if let Some((address, disk_id)) = &founder.server
+            && let Some(Endpoint::ServerHost(server_id)) = end_of(address)
+        {
+            self.server(server_id).install(Record::founded(*disk_id, founding));
+        }
+    }
+
     /// Backs up the state of a node. A recovery gives the leases of a backup to root, which the permissions
     /// checker does not model.
     pub(super) fn back_up(&mut self, host: u32) {
@@ -155,6 +193,8 @@ impl World {
             disk: Disk { cluster: host.cluster(), id: host.disk_id() },
             node: Some(host.address.clone()),
             applied: host.applied(),
+            supported_version: host.supported_version,
+            is_empty: host.cluster() == ClusterId::default(),
             retired: host.retired.iter().map(retired).collect(),
             ..MachineSurvey::default()
         }
@@ -326,7 +366,7 @@ impl World {
             covered: data.iter().filter(|_| is_proposed).map(|it| &it.contents).collect(),
             loses_nothing,
         };
-        let record = Record::recovered(DiskId::default(), &founding);
+        let record = Record::founded(DiskId::default(), &founding);
         let lock_holder = store.items(&Range::Key(lock())).next().map(|item| item.lease);
         let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} founds from {kept:?}: {founding:?}"));
@@ -348,19 +388,8 @@ impl World {
         self.fingerprint_flipped_at = None;
         self.removed.clear();
         for founder in &founding.founders {
-            if is_interrupted && self.rng.percent(35) {
-                continue;
-            }
-            if let Some((address, disk_id, node)) = &founder.node
-                && let Some(Endpoint::Host(host)) = end_of(address)
-            {
-                let it = self.hosts.get_mut(&host).expect("hosts are never removed");
-                it.install(&self.plan, (*disk_id, founding.cluster, *node), state);
-            }
-            if let Some((address, disk_id)) = &founder.server
-                && let Some(Endpoint::ServerHost(server_id)) = end_of(address)
-            {
-                self.server(server_id).install(Record::recovered(*disk_id, founding));
+            if !(is_interrupted && self.rng.percent(35)) {
+                self.install(founder, founding, state);
             }
         }
         self.kept_down.clear();

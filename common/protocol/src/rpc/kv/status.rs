@@ -60,6 +60,8 @@ pub struct NodeStatus {
     pub suspects: Vec<NodeId>,
     /// The number of keys in the node's state.
     pub keys: u64,
+    /// Whether the state has nothing but what a new cluster starts with.
+    pub is_empty: bool,
     /// The approximate memory use of the node's state.
     pub state_bytes: u64,
     /// The part of `state_bytes` that keys and leases use. The history is excluded because it can be dropped to free

@@ -74,6 +74,11 @@ impl Spec {
         self.check(|spec| spec.registry.decided(&mut spec.model, step, state));
     }
 
+    /// Starts with the cluster that `quorate init` has founded. No server has accepted a step yet.
+    pub(super) fn founded(&mut self, state: &State) {
+        self.model = Model::recovered(state);
+    }
+
     /// Starts anew with the cluster that a recovery has founded.
     pub(super) fn recovered(&mut self, step: Step, state: &State) {
         let actions = self.actions();
