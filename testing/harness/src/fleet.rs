@@ -1,5 +1,6 @@
 //! Machines that run `quorate serve` on this host, each at its own ports.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Output};
 
@@ -13,10 +14,16 @@ use crate::wait::wait_until;
 
 /// A cluster in a directory of its own. Machines are numbered from 0, and keep their addresses over restarts.
 /// All processes are killed when it is dropped.
+///
+/// As an operator would, the fleet runs `quorate init` when all machines of a `--cluster` list have started for the first time.
 pub struct Fleet {
     pub addresses: Vec<String>,
     /// Environment variables for the machines and the commands.
     pub env: Vec<(&'static str, String)>,
+    /// Set this to false to keep the machines waiting for `quorate init`.
+    pub runs_init: bool,
+    /// The `--cluster` list with which each address was first started.
+    first_lists: BTreeMap<String, String>,
     machines: Vec<Daemon>,
     /// The last field, so that it is dropped after the processes.
     dir: tempfile::TempDir,
@@ -28,7 +35,14 @@ impl Fleet {
         let dir = tempfile::tempdir().unwrap();
         let addresses = (0..machines).map(|_| free_address()).collect();
         let logs = (0..machines).map(|machine| dir.path().join(format!("log-{machine}")));
-        Self { addresses, env: Vec::new(), machines: logs.map(Daemon::new).collect(), dir }
+        Self {
+            addresses,
+            env: Vec::new(),
+            runs_init: true,
+            first_lists: BTreeMap::new(),
+            machines: logs.map(Daemon::new).collect(),
+            dir,
+        }
     }
 
     /// Starts a cluster in which every machine votes in the registry and is a member.
@@ -48,12 +62,28 @@ impl Fleet {
         let args =
             ["serve", "--cluster", &list, "--listen", &self.addresses[machine], "--data", &data];
         let mut serve = quorate(self.dir(), &[&args, more].concat());
-        self.machines[machine].start(serve.envs(self.env.clone()));
+        self.start_command(machine, serve.envs(self.env.clone()));
     }
 
     /// Starts a machine with a custom command line.
     pub fn start_command(&mut self, machine: usize, command: &mut Command) {
         self.machines[machine].start(command);
+        let option = |name: &str| {
+            let value = command.get_args().skip_while(|it| *it != name).nth(1);
+            value.and_then(|it| it.to_str())
+        };
+        let address = &self.addresses[machine];
+        if self.first_lists.contains_key(address) {
+            return;
+        }
+        let list = option("--cluster").unwrap_or_default();
+        self.first_lists.insert(address.clone(), list.to_owned());
+        let has_started = |at| self.first_lists.get(at).is_some_and(|it| it == list);
+        let is_last = list.split(',').any(|it| it == address) && list.split(',').all(has_started);
+        if is_last && self.runs_init {
+            let mut init = self.command(&["init", address, "--timeout", "60s"]);
+            succeeds(init.args(option("--tls").into_iter().flat_map(|dir| ["--tls", dir])));
+        }
     }
 
     pub fn signal(&self, machine: usize, signal: Signal) {

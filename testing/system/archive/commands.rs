@@ -135,7 +135,6 @@ fn a_test_at_the_same_address_does_not_hide_later_writes_of_production() {
     one.kill_all();
     std::fs::rename(&data, &production).unwrap();
     one.start(0, &["--archive", ""]);
-    one.fleet.wait_whole(1);
     one.expect("recover --yes --from URL", 0, "recovered");
     one.kill_all();
     std::fs::rename(&data, &test).unwrap();

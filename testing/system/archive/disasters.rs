@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_client::Client;
 use quorate_harness::attacks::web;
 use quorate_harness::s3::S3;
-use quorate_harness::{free_address, succeeds, wait_until};
+use quorate_harness::{Fleet, free_address, stdout, succeeds, wait_until};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::seeded::SeededRng;
 use serde_json::Value as Json;
@@ -198,11 +198,36 @@ fn empty_machines_wait_for_a_recovery_and_go_back_to_an_earlier_time() {
 fn no_cluster_is_founded_until_the_archive_answers() {
     let mut s3 = S3::start();
     s3.kill();
-    let mut one = Archived::new(1, Some(&s3));
+    let [mut one, mut trial] = [(); 2].map(|()| Archived::new(1, Some(&s3)));
+    one.fleet.runs_init = false;
     one.start_all();
-    one.wait_for_finding("cluster_unavailable", "the archive, which may have the data");
+    one.expect("init --timeout 3s", 5, "may have the data of a cluster");
+    let serve = ["serve", "--listen", &trial.fleet.addresses[0]];
+    trial.fleet.start_command(0, &mut trial.fleet.command(&serve));
+    trial.wait_for_finding("cluster_unavailable", "the archive, which may have the data");
     s3.restart();
-    one.fleet.wait_whole(1);
+    trial.fleet.wait_whole(1);
+    trial.archive("k", "v");
+    wait_until("the other machine sees the data", || {
+        stdout(&one.fleet.run(&["status"])).contains("the archive has data")
+    });
+    one.expect("init", 3, "has the data of a cluster");
+}
+
+#[test]
+fn the_nodes_of_a_trial_server_wait_while_their_archive_has_data() {
+    let mut old = Archived::founded(1, None);
+    old.archive("k", "v");
+    old.kill_all();
+    let mut new = Fleet::new(2);
+    new.env = old.fleet.env.clone();
+    let [server, node] = [0, 1].map(|at| new.addresses[at].clone());
+    new.start_command(0, &mut new.command(&["server", "--listen", &server]));
+    new.start_command(1, &mut new.command(&["node", "--listen", &node, "--server", &server]));
+    wait_until("the node waits", || new.log(1).contains("the archive has data"));
+    assert_eq!(new.run(&["read", "k", "--timeout", "2s"]).status.code(), Some(5));
+    new.run_ok(&["recover", "--yes"]);
+    assert_eq!(new.run_ok(&["read", "k"]), "v\n");
 }
 
 #[test]

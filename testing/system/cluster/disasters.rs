@@ -115,12 +115,7 @@ impl Scene {
     }
 
     fn add_users(&self) {
-        for line in [
-            "role allow app app/",
-            "user add root --certificate",
-            "user add app --certificate",
-            "user grant app app",
-        ] {
+        for line in ["role allow app app/", "user add app --certificate", "user grant app app"] {
             self.ok(line);
         }
     }
@@ -241,14 +236,11 @@ fn a_directory_with_damaged_files_is_a_source_and_the_damage_is_reported() {
     fs::write(&settings, [7; 100]).unwrap();
     assert!(stderr(&scene.run("verify data-0")).contains("the settings is damaged"));
     fs::write(&settings, intact).unwrap();
-    for file in ["checkpoint", "node"] {
-        fs::write(scene.fleet.data(0).join("node").join(file), [7; 100]).unwrap();
-        let said = stderr(&scene.run("verify data-0"));
-        assert!(said.contains("the other files still have"), "{file}: {said}");
-    }
+    fs::write(scene.fleet.data(0).join("node/node"), [7; 100]).unwrap();
+    let said = stderr(&scene.run("verify data-0"));
+    assert!(said.contains("the other files still have"), "{said}");
     fs::rename(scene.fleet.data(0), scene.fleet.dir().join("damaged")).unwrap();
     scene.start(0..1);
-    scene.wait_for_members(1);
     scene.report("--from damaged");
     assert_eq!(scene.ok(&format!("read {}", scene.written.lock().unwrap()[0].0)), "v\n");
 }
@@ -318,8 +310,8 @@ fn an_old_majority_joins_the_successor_on_a_replacement() {
         scene.lines[machine] = format!("serve --tls {MACHINE} --cluster {list}");
         scene.start(machine..machine + 1);
     }
-    let write = format!("write k v --server {}", scene.addresses(2..3));
-    wait_until("the other cluster serves", || scene.run(&write).status.success());
+    scene.ok(&format!("init {}", scene.addresses(2..3)));
+    scene.ok(&format!("write k v --server {}", scene.addresses(2..3)));
     scene.start(0..2);
     scene.wait_for_members(3);
     wait_until("status warns", || {
@@ -341,6 +333,7 @@ fn a_retired_machine_with_a_new_command_line_leaves_its_old_cluster_alone() {
     for live in ["node", "server"] {
         fs::remove_dir_all(scene.fleet.data(2).join(live)).unwrap();
     }
+    scene.fleet.runs_init = false;
     // At its old address, the cluster's leader would find the empty machine and make it join.
     scene.fleet.addresses[2] = format!("127.0.0.1:{}", quorate_harness::free_pair());
     scene.lines[2] = format!("serve --tls {MACHINE} --cluster {}", scene.addresses(2..3));
@@ -393,7 +386,12 @@ fn all_machines_are_lost_and_a_backup_is_left() {
     scene.ok("backup all.jsonl");
     scene.wait_for_writes();
     scene.lose(0..3);
-    scene.wait_for_members(3);
+    // The client keeps retrying, and no empty cluster answers it.
+    wait_until("the machines wait", || {
+        let read = scene.run("read app/0 --timeout 2s");
+        assert_eq!(read.status.code(), Some(5), "{read:?}");
+        stderr(&read).contains("quorate recover")
+    });
     scene.recover("--from all.jsonl");
 }
 
@@ -404,8 +402,10 @@ fn a_backup_of_1_1_replaces_a_running_cluster() {
     succeeds(Command::new("tar").arg("-xzf").arg(archive).current_dir(scene.fleet.dir()));
     let cluster = scene.status()["cluster"].as_str().unwrap().to_owned();
     let files = scene.files();
-    let report = scene.report(&format!("--force {cluster} --from backup"));
     // The backup is of two shards.
+    let options = format!("--force {cluster} --from backup");
+    assert!(stderr(&scene.run(&format!("recover --yes {options}"))).contains("--all-shards-lost"));
+    let report = scene.report(&format!("{options} --all-shards-lost"));
     scene.ok("import backup --merge");
     assert_eq!(scene.ok("read colour"), "green\n");
     assert!(scene.ok("user list").contains("alice"));
@@ -437,7 +437,6 @@ fn only_an_observer_is_left() {
     };
     has(&scene);
     scene.lose(0..1);
-    scene.wait_for_members(1);
     scene.recover(&format!("--from {observer}"));
     has(&scene);
     assert!(scene.fleet.data(1).join("retired").exists());
@@ -450,6 +449,7 @@ fn a_separate_server_loses_its_disk() {
     scene.lines = vec![format!("node --tls {MACHINE} --server {}", scene.addresses(0..1)); 4];
     scene.lines[0] = format!("server --tls {MACHINE}");
     scene.start(0..4);
+    scene.ok(&format!("init {}", scene.fleet.addresses[1..].join(" ")));
     scene.begin(3);
     scene.lose(0..1);
     let report = scene.recover(&scene.fleet.addresses.join(" "));

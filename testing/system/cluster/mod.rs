@@ -15,12 +15,14 @@ mod fixture;
 mod load;
 mod status_monitor;
 
+mod founding;
 mod recover;
 mod disasters;
 mod attacks;
 mod contents;
 mod damage;
 mod directories;
+mod embedded;
 mod failover;
 mod full_disk;
 mod hostile;

@@ -140,7 +140,7 @@ fn a_backup_displaces_an_empty_cluster_and_keeps_the_order_of_a_lock() {
     fleet.run_ok(&words("backup part.jsonl --prefix a"));
     lose(&mut fleet, &[0]);
     start(&mut fleet, &[0]);
-    fleet.wait_whole(1);
+    fleet.run_ok(&["init"]);
 
     expect(&fleet, "import all.jsonl --merge", 3, "quorate recover --from all.jsonl");
     expect(&fleet, "recover --yes", 2, "no data");
@@ -194,7 +194,6 @@ fn a_test_machine_that_has_joined_production_is_told_how_to_leave() {
     production.run_ok(&["machine", "remove", &own]);
     lose(&mut test, &[0]);
     start(&mut test, &[0]);
-    test.wait_whole(1);
     expect(&test, &recover, 0, "recovered");
     expect(&test, "read k", 0, "v");
     production.wait_whole(3);
@@ -277,6 +276,7 @@ fn rotation_keeps_the_last_backup_of_a_history_that_was_given_up() {
     fleet.run_ok(&words("backup backups/quorate-20200102T000000Z.jsonl"));
     lose(&mut fleet, &[0]);
     start(&mut fleet, &[0]);
+    fleet.run_ok(&["init"]);
     let said = expect(&fleet, "backup backups --keep 1", 0, "kept backups/quorate-20200102");
     assert!(said.contains("deleted backups/quorate-20200101"), "{said}");
     expect(&fleet, "recover --yes --from backups/quorate-20200102T000000Z.jsonl", 0, "recovered");

@@ -46,6 +46,7 @@ impl TlsGateway {
         serve.current_dir(fleet.dir());
         fleet.start_command(0, &mut serve);
         wait_until("it is available", || fleet.run(&["status", tls[0], tls[1]]).status.success());
+        fleet.run_ok(&["auth", "disable", tls[0], tls[1]]);
 
         let dir = fleet.dir().join("quorate-certs/sensor");
         let mut authority = RootCertStore::empty();

@@ -105,11 +105,21 @@ impl Cluster {
         for _ in 0..nodes {
             started.push(cluster.start_next(None).await);
         }
+        cluster.init(started.iter().map(|(host, ..)| *host));
         for (host, dir, process) in started {
             cluster.registered(host, dir, process).await;
         }
         cluster.healed().await;
         cluster
+    }
+
+    /// Runs `quorate init`. Separate nodes must be named.
+    fn init(&self, nodes: impl Iterator<Item = Host>) {
+        let first = if self.has_own_server { SERVER } else { self.registry_members[0] };
+        let mut args = vec!["init".to_owned(), first.address()];
+        args.extend(nodes.filter(|_| self.has_own_server).map(|host| self.address(host)));
+        let mut command = command_on(first, args.into_iter().map(OsString::from));
+        quorate_harness::succeeds(&mut command);
     }
 
     /// Starts a node on the next host, and waits until it has registered.

@@ -57,6 +57,7 @@ fn start(machines: usize) -> (Fleet, String) {
 #[tokio::test]
 async fn a_connection_ends_with_the_certificate_of_its_user() {
     let (fleet, _) = start(1);
+    fleet.run_ok(&["auth", "disable", "--tls", "quorate-certs/root"]);
     let authority = fleet.dir().join("quorate-certs");
     let directory = fleet.dir().join("ann");
     let end = SystemTime::now() + Duration::from_secs(8);

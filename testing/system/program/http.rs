@@ -80,6 +80,7 @@ fn a_cluster_with_tls_takes_no_edit_without_a_login() {
     run_ok(fleet.dir(), &["certs", "init"]);
     run_ok(fleet.dir(), &["certs", "issue", "machine"]);
     let http = start(&mut fleet, &["--tls", "quorate-certs/machine"]);
+    fleet.run_ok(&["auth", "disable", "--tls", "quorate-certs/machine"]);
     let edit = b"POST /v1/txn HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
         Content-Type: application/json\r\nContent-Length: 0\r\n\r\n";
     let answer = std::io::read_to_string(send(&http, edit)).unwrap();

@@ -78,7 +78,7 @@ fn replace_cluster(fleet: &mut Fleet) {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
-    fleet.wait_whole(1);
+    fleet.run_ok(&["init"]);
 }
 
 #[test]
@@ -117,15 +117,14 @@ fn a_watch_ends_when_another_cluster_replaces_its_own() {
     }
 }
 
-/// Starts a cluster of one founding machine, and two more machines that join without becoming registry members. This is
-/// what happens when a Helm chart's `replicas` is increased.
+/// Starts a cluster of one founding machine, and two more machines that join without becoming registry members.
 fn grown_without_registry_members() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
     fleet.run_ok(&["write", "k", "v"]);
     for machine in [1, 2] {
-        fleet.start(machine, 3, &[]);
+        fleet.start(machine, 1, &[]);
     }
     wait_until("all are members", || {
         fleet.status()["members"].as_array().is_some_and(|it| it.len() == 3)

@@ -75,10 +75,6 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
     }
     let status = stdout(&fleet.run(&["status"]));
     assert!(status.contains("5 machines; tolerates 2 failures"), "{status}");
-    assert!(
-        status.contains(&format!("{} lists no other machine in --cluster", all[0])),
-        "{status}"
-    );
     // The founder still finds the other machines after it restarts with an empty disk and its original `--cluster`
     // list, which contains only itself.
     fleet.kill(0);
@@ -363,12 +359,19 @@ fn a_wiped_machine_that_has_founded_a_second_cluster_stops() {
     fleet.run_ok(&["machine", "add", &all[1], &all[2]]);
     fleet.wait_whole(3);
     let status = fleet.run(&["status"]);
-    assert_eq!(status.status.code(), Some(7), "{status:?}");
+    assert!(status.status.success(), "{status:?}");
+    // Without its list, the machine is a trial.
+    let mut trial = fleet.command(&["serve", "--listen", &all[0], "--data", "data-0"]);
+    fleet.kill(0);
+    fleet.start_command(0, &mut trial);
+    wait_until("status warns", || {
+        stdout(&fleet.run(&["status"])).contains("has no --cluster list")
+    });
 
     (1..3).for_each(|machine| fleet.signal(machine, Signal::STOP));
     fleet.kill(0);
     fleet.wipe(0);
-    fleet.start(0, 1, &[]);
+    fleet.start_command(0, &mut trial);
     fleet.run_ok(&["write", "k", "v", "--server", &all[0], "--timeout", "60s"]);
     (1..3).for_each(|machine| fleet.signal(machine, Signal::CONT));
     wait_until("it stops", || fleet.has_ended(0));

@@ -276,7 +276,7 @@ fn clients_get_the_address_of_advertise_clients() {
     let dir = dir.path();
     let port = quorate_harness::free_pair();
     let server = format!("127.0.0.1:{port}");
-    let args = ["serve", "--cluster", &server, "--advertise-clients", "localhost"];
+    let args = ["serve", "--listen", &server, "--advertise-clients", "localhost"];
     let _machine = Process::spawn_logged(&mut quorate(dir, &args), &dir.join("log"));
     wait_until("it serves", || {
         quorate(dir, &["status", "--server", &server]).output().unwrap().status.success()

@@ -201,7 +201,7 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
 
     for shards in [1, 3] {
         let new = Cluster::apart(shards, 1);
-        new.fleet(1).run_ok(&["recover", "--yes", "--from", &file]);
+        new.fleet(1).run_ok(&["recover", "--yes", "--all-shards-lost", "--from", &file]);
         for shard in 2..=shards {
             new.fleet(1).run_ok(&["shard", "add", &new.fleet(shard).addresses[0]]);
         }

@@ -121,6 +121,8 @@ fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
     let mut timeline = String::new();
     wait_until("the trace has the last step", || {
         timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "b/k"]));
+        // `quorate init` has restarted each machine.
+        timeline = timeline.replace(" (run 2)", "");
         timeline.contains("s1 received finish reply from s2")
     });
     let steps = [

@@ -234,7 +234,11 @@ fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
 #[test]
 fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replaces_it() {
     let mut cluster = start(2, 0);
+    ok(&cluster, "backup all.jsonl");
     restart_after(&mut cluster, 2, "rm -r data-0");
+    expect(&run_at(&cluster, 2, "write 1/k stray --timeout 2s"), 5, "quorate recover");
+    expect(&run_at(&cluster, 2, "recover --yes --from all.jsonl"), 3, "--all-shards-lost");
+    expect(&run_at(&cluster, 2, "init"), 0, "founded");
     wait_until("it refuses", || {
         stderr(&run_at(&cluster, 2, "read 1/k")).contains("addresses of shard 2")
     });
@@ -247,6 +251,29 @@ fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replac
     );
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns 2/*");
     expect(&run_at(&cluster, 2, "write 2/k new"), 0, "");
+}
+
+#[test]
+fn a_cluster_with_keys_serves_none_once_a_shard_expects_another_at_its_addresses() {
+    let mut cluster = start(2, 0);
+    cluster.fleet_mut(1).kill(0);
+    restart_after(&mut cluster, 2, "rm -r data-0");
+    expect(&run_at(&cluster, 2, "init"), 0, "founded");
+    expect(&run_at(&cluster, 2, "write 1/k stray"), 0, "");
+    let mut observer = quorate_harness::Fleet::new(1);
+    let observe = ["observe", &addresses(&cluster, 2), "--listen", &observer.addresses[0]];
+    observer.start_command(0, &mut observer.command(&observe));
+    wait_until("the observer answers", || observer.run(&["read", "1/k"]).status.success());
+    cluster.start_machine(1, 0, &[]);
+    wait_until("it refuses", || {
+        stderr(&run_at(&cluster, 2, "read 1/k")).contains("addresses of shard 2")
+    });
+    assert!(!observer.run(&["read", "1/k", "--timeout", "2s"]).status.success());
+    for line in ["write 1/k again", "watch 1/k"] {
+        expect(&run_at(&cluster, 2, line), 3, "addresses of shard 2");
+    }
+    assert!(stdout(&run_at(&cluster, 2, "status --json")).contains("shard_displaced"));
+    assert!(ok(&cluster, &format!("export - --from {}", addresses(&cluster, 2))).contains("stray"));
 }
 
 #[test]
@@ -362,7 +389,7 @@ fn fencing_tokens_rise_through_a_recovery_a_move_and_a_replacement() {
     ok(&old, "backup all.jsonl");
     let backup = old.dir().join("all.jsonl");
     let mut cluster = Cluster::apart(3, 1);
-    ok(&cluster, &format!("recover --yes --from {}", backup.display()));
+    ok(&cluster, &format!("recover --yes --all-shards-lost --from {}", backup.display()));
     ok(&cluster, &format!("shard add {}", addresses(&cluster, 2)));
     ok(&cluster, "shard move 2 --prefix 2/");
     let mut tokens = vec![revision_of(&old, "2/k")];

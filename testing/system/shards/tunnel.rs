@@ -131,7 +131,7 @@ fn another_cluster_at_an_advertised_address_gets_no_request() {
         let address = &fleet.addresses[0];
         let tunnel = outside.forward(&fleet.addresses[0]);
         outside.run(|| {
-            let serve = ["serve", "--cluster", address, "--listen", address, "--data", "local"];
+            let serve = ["serve", "--listen", address, "--data", "local"];
             let log = fleet.dir().join("log-local");
             let _local = Daemon::started(&mut quorate(fleet.dir(), &serve), log);
             succeeds(&mut command(&fleet, address, "write local yes --timeout 30s"));

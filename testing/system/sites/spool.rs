@@ -205,7 +205,6 @@ fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     device.signal(Signal::STOP);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
-    fleet.wait_whole(1);
     fleet.run_ok(&["recover", "--yes", "--from", "backup"]);
     let restored = mark(&fleet);
     device.signal(Signal::CONT);

@@ -77,6 +77,7 @@ impl Machine {
         for machine in &mut *machines {
             machine.start(&cluster, &[]).await;
         }
+        machines[0].init();
         for machine in &*machines {
             machine.ready().await;
         }
@@ -123,8 +124,17 @@ impl Machine {
 
     /// Starts the machine as a one-machine cluster, and waits until the cluster is available.
     pub async fn start_alone(&mut self, more: &[&str]) {
+        let is_new = !self.data().exists();
         self.start(&self.server.clone(), more).await;
+        if is_new {
+            self.init();
+        }
         self.ready().await;
+    }
+
+    /// Founds the cluster of this machine's `--cluster` list.
+    pub fn init(&self) {
+        succeeds(&mut self.command(self.has_tls.then_some("root"), &["init", &self.server]));
     }
 
     pub async fn ready(&self) {

@@ -546,14 +546,7 @@ fn without_tls_a_foreign_host_name_is_refused_on_every_address() {
     let dir = tempfile::tempdir().unwrap();
     Outside::create().run(|| {
         let mut serve = quorate(dir.path(), &["serve", "--insecure", "--data", "data"]);
-        serve.args([
-            "--cluster",
-            "127.0.0.1:4747",
-            "--http",
-            "0.0.0.0:4780",
-            "--etcd",
-            "0.0.0.0:2379",
-        ]);
+        serve.args(["--http", "0.0.0.0:4780", "--etcd", "0.0.0.0:2379"]);
         let _machine = Daemon::started(
             serve.args(["--http-host", "store.example.com"]),
             dir.path().join("log"),

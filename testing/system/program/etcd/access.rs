@@ -186,6 +186,7 @@ fn a_certificate_of_the_client_authority_names_a_user_and_never_a_machine() {
         "--tls quorate-certs/one --etcd {port} --etcd-cert port --etcd-key port --etcd-ca ca --etcd-version 3.9.1"
     );
     fleet.start(0, 1, &Vec::from_iter(line.split(' ')));
+    fleet.run_ok(&["auth", "disable", "--tls", "quorate-certs/one"]);
     let anonymous =
         |line: &str| etcdctl(&fleet, &format!("--endpoints=https://{port} --cacert=ca {line}"));
     let may = |who: &str, line: &str| {
@@ -201,7 +202,6 @@ fn a_certificate_of_the_client_authority_names_a_user_and_never_a_machine() {
         "role add r",
         "role grant-permission r read k",
         "user grant-role app r",
-        "user add root --no-password",
         "user grant-role root root",
         "user add root-4813494d137e --no-password",
         "user grant-role root-4813494d137e root",

@@ -43,7 +43,7 @@ use tonic_prost::prost::Message;
 fn start_quorate(dir: &Path, port: u16) -> Process {
     let server = free_address();
     let etcd = format!("127.0.0.1:{port}");
-    let args = ["serve", "--cluster", &server, "--etcd", &etcd];
+    let args = ["serve", "--listen", &server, "--etcd", &etcd];
     let log = dir.join("quorate.log");
     let child = Process::spawn_logged(quorate(dir, &args).stdout(Stdio::null()), &log);
     wait_until("it serves", || {

@@ -60,9 +60,13 @@ impl<'a> Scene<'a> {
     }
 
     fn start_shards(&mut self) {
+        let is_new = !self.dir.join("first").exists();
         self.start(&format!("serve --cluster {FIRST} --listen {FIRST} --data first --mqtt {MQTT}"));
         self.start(&format!("serve --cluster {SECOND} --listen {SECOND} --data second"));
         for shard in [FIRST, SECOND] {
+            if is_new {
+                self.run(&format!("init {shard}"));
+            }
             self.wait_for(&format!("status --server {shard} --timeout 1s"));
         }
     }

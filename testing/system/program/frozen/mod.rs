@@ -45,7 +45,10 @@ fn unpack(archive: &Path) -> tempfile::TempDir {
 fn check_backup(dir: &Path, keys: &str) -> Detached {
     let cluster = Detached::start(&["--nodes", "1"]);
     let backup = dir.join("backup");
-    run_ok(cluster.dir(), &["recover", "--yes", "--from", backup.to_str().unwrap()]);
+    run_ok(
+        cluster.dir(),
+        &["recover", "--yes", "--all-shards-lost", "--from", backup.to_str().unwrap()],
+    );
     // The backup is of two shards.
     run_ok(cluster.dir(), &["import", backup.to_str().unwrap()]);
     assert_eq!(run_ok(cluster.dir(), &["list"]), keys);

@@ -51,7 +51,7 @@ fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
-    fleet.wait_whole(1);
+    fleet.run_ok(&["init"]);
     assert_complains(&mut observer, "belongs to cluster", "ours");
     assert_eq!(fleet.run(&["read", "k"]).status.code(), Some(1));
 }

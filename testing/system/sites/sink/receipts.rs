@@ -24,7 +24,7 @@ fn replace_cluster(fleet: &mut Fleet) {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
-    fleet.wait_whole(1);
+    fleet.run_ok(&["init"]);
 }
 
 #[test]
@@ -54,6 +54,26 @@ fn a_backlog_of_six_histories_arrives_although_one_database_is_read_only() {
     devices.iter_mut().for_each(|device| device.write(lines(2_000)));
     devices.iter_mut().for_each(|device| assert_eq!(device.finish(), 0));
     assert_eq!(site.postgres.query(READINGS), "6000");
+}
+
+#[test]
+fn a_spool_and_a_sink_wait_for_the_recovery_of_empty_machines() {
+    let mut site = Site::start();
+    let url = site.postgres.url();
+    let _sink = site.spawn(&url, &[]);
+    let mut device = spool(&site.fleet, "a", &["--offline-after", "1s"]);
+    device.write(lines(100));
+    device.wait_for(100, 0);
+    site.fleet.run_ok(&["backup", "backup"]);
+    site.fleet.kill(0);
+    site.fleet.wipe(0);
+    site.fleet.start(0, 1, &[]);
+    device.write(lines(1_000));
+    device.wait_for(1_100, 1_000);
+    assert_eq!(site.fleet.run(&["read", "k", "--timeout", "3s"]).status.code(), Some(5));
+    site.fleet.run_ok(&["recover", "--yes", "--from", "backup"]);
+    assert_eq!(device.finish(), 0);
+    assert_eq!(site.postgres.query(READINGS), "1100");
 }
 
 #[test]
