@@ -19,6 +19,8 @@
 # This file contains no private key, because every process on a machine can read its user data. Quorate therefore starts
 # only after deploy/install-certificate has installed the certificate, and the archive's key.
 #
+# Then run `quorate init` once, by hand. Never add it here: after a loss of all disks, it would found an empty cluster.
+#
 # Open the ports 4747 and 4748 to the machines and the clients, and to nobody else.
 write_files:
   - path: /etc/quorate/quorate.env

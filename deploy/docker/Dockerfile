@@ -13,7 +13,6 @@ EXPOSE 4747 4748 4780 2379 1883
 ENV PATH=/usr/local/bin \
     TMPDIR=/data \
     QUORATE_DATA=/data \
-    QUORATE_CLUSTER=127.0.0.1 \
     QUORATE_LISTEN=0.0.0.0:4747 \
     QUORATE_HTTP=0.0.0.0:4780
 HEALTHCHECK --interval=5s --timeout=5s --start-period=1m CMD ["quorate", "ready"]

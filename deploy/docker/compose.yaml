@@ -2,6 +2,7 @@
 #
 #   deploy/docker/build
 #   docker compose -f deploy/docker/compose.yaml up --detach
+#   docker compose -f deploy/docker/compose.yaml exec one quorate init    # only the first time
 #   curl -X PUT -d hello http://127.0.0.1:4780/v1/kv/greeting
 #
 # The cluster does not use TLS, so its ports are published only on 127.0.0.1.

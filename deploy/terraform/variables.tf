@@ -101,6 +101,7 @@ output "next" {
     ["quorate certs issue ${join(" ", local.public_addresses)}"],
     var.archive == "" ? [] : ["test -e archive.key || (umask 077; openssl rand -hex 32 >archive.key)    # keep a copy elsewhere"],
     [for at in local.public_addresses : "../../install-certificate quorate-certs/${at} ${local.ssh_user}@${at}${var.archive == "" ? "" : " archive.key"}"],
+    ["ssh ${local.ssh_user}@${local.public_addresses[0]} sudo quorate init ${local.addresses[0]} --tls /etc/quorate/tls    # only for a new cluster"],
     ["quorate status --server ${join(",", local.public_addresses)} --tls quorate-certs/root"],
   ))
 }

@@ -8,7 +8,7 @@ import os
 import sys
 from statistics import median
 
-from testbed import Failure, free_port, run, wait_until
+from testbed import Failure, free_port, init, run, wait_until
 
 
 def encoded(data):
@@ -39,6 +39,8 @@ class Store:
         self.processes = {}
         for at in range(3):
             self.start(at)
+        if not self.is_etcd:
+            init(program, ",".join(self.peers))
         for at in range(3):
             wait_until("it serves", lambda: call(self.connect(at), "kv/put", {"key": encoded(b"k")}))
         self.wait_whole()

@@ -37,6 +37,13 @@ def run(*command, **options):
     return ended.stdout
 
 
+def init(program, servers):
+    """Founds a cluster. A release without this command, which exits with 2, founds it by itself."""
+    done = subprocess.run([program, "init", "--server", servers, "--timeout", "1m"], capture_output=True, text=True, env=ENVIRONMENT)
+    if done.returncode not in (0, 2):
+        raise Failure(done.stderr)
+
+
 def wait_until(what, holds, seconds=120):
     """Polls a check until it succeeds, retrying after errors."""
     deadline, why = time.monotonic() + seconds, ""
@@ -100,6 +107,7 @@ class Cluster:
                 where = ["--listen", address, "--data", address.replace(":", "-")]
                 self.pids.append(bed.start(*wrapper, program, "serve", "--cluster", lists[-1], *where).pid)
         for self.server in reversed(lists):
+            init(program, self.server)
             wait_until("all machines take part", lambda: self.status()["may_lose"] == 1)
         for other in lists[1:]:
             self.run("shard", "add", other)

@@ -48,6 +48,7 @@ class Cluster(contextlib.ExitStack):
         self.servers = ",".join(machine.server for machine in self.machines)
         for machine in self.machines:
             self.start(machine)
+        run(quorate, "init", "--server", self.servers)
 
     def start(self, machine):
         machine.process = self.enter_context(running(

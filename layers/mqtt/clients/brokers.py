@@ -32,6 +32,8 @@ class Brokers(contextlib.ExitStack):
         self.servers = ",".join(machine.server for machine in self.machines)
         for machine in self.machines:
             self.start(machine)
+        root = ["--server", self.servers, *(["--tls", "quorate-certs/root"] if has_tls else [])]
+        run(quorate, "init", *root)
 
     def start(self, machine):
         # A port on loopback has no TLS.

@@ -90,6 +90,11 @@ impl Quorate {
             processes.start(testbed.quorate(), &args, &dir)?;
             dirs.push(data.into());
         }
+        // A release without this command founds the cluster by itself. Any other failure shows below.
+        let mut init = std::process::Command::new(testbed.quorate());
+        init.args(["init", &servers[0]]);
+        init.args(certificates.iter().map(|dir| format!("--tls={}/root", dir.display())));
+        init.output()?;
         let nodes_at = ports.iter().map(|port| address(port + 1)).collect();
         let tls = certificates.map(|dir| Tls::open(&dir.join("root"))).transpose()?;
         let credentials = Credentials { tls, ..Credentials::default() };
