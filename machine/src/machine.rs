@@ -95,6 +95,7 @@ impl Machine {
             node: own_node.clone(),
             configured: cluster.clone(),
             archive: archive.clone(),
+            log_segment_bytes: self.node.log_segment_bytes,
             alphanumeric: self.alphanumeric,
         };
         let keeper = Keeper::start(&process, home, roles)?;

@@ -107,8 +107,13 @@ impl Node {
         let address = address_of(port.bound)?;
         let home = Home { dir: data.clone(), layout: Layout::Node };
         let archive = node.archive();
-        let roles =
-            Roles { node: Some(address.clone()), configured: servers, archive, ..Roles::default() };
+        let roles = Roles {
+            node: Some(address.clone()),
+            configured: servers,
+            archive,
+            log_segment_bytes: node.log_segment_bytes,
+            ..Roles::default()
+        };
         let keeper = Keeper::start(&process, home, roles)?;
         let servers = keeper.addresses();
         let relay =

@@ -256,7 +256,7 @@ impl Home {
     }
 
     /// Carries out the recorded orders. Call this before any role opens the directory.
-    pub(super) fn finish_orders(&self) -> io::Result<()> {
+    pub(super) fn finish_orders(&self, log_segment_bytes: u64) -> io::Result<()> {
         self.finish_retirement()?;
         let path = self.retired_dir().join(FOUNDING);
         if path.is_file() {
@@ -264,7 +264,7 @@ impl Home {
             let order = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(&bytes));
             // Without the order, the machine waits for another one, or joins as an empty machine.
             if let Some((founder, founding)) = order {
-                self.found(&founder, &founding)?;
+                self.found(&founder, &founding, log_segment_bytes)?;
             }
             fs::remove_file(&path)?;
             quorate_disk::sync(&self.retired_dir())?;
@@ -310,7 +310,12 @@ impl Home {
         Ok(())
     }
 
-    fn found(&self, founder: &Founder, founding: &Founding) -> io::Result<()> {
+    fn found(
+        &self,
+        founder: &Founder,
+        founding: &Founding,
+        log_segment_bytes: u64,
+    ) -> io::Result<()> {
         // The live files are those of an empty process, or of an interrupted attempt.
         if !self.is_empty() && self.disk().cluster != founding.cluster {
             self.order_retirement(AppliedRevision::default())?;
@@ -325,6 +330,7 @@ impl Home {
                 (disk_id, node),
                 &news,
                 &self.staged(founding.cluster),
+                log_segment_bytes,
             )?;
         }
         if let Some((_, disk_id)) = founder.server {

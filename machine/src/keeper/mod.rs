@@ -67,6 +67,8 @@ pub(crate) struct Roles {
     pub(crate) archive: Option<ArchiveState>,
     /// Whether a new cluster should accept only letters and digits.
     pub(crate) alphanumeric: bool,
+    /// The size of a segment in the log of the node.
+    pub(crate) log_segment_bytes: u64,
 }
 
 /// The operators' commands that this process has accepted.
@@ -103,12 +105,15 @@ struct KeeperState {
 impl Keeper {
     /// Carries out the orders of an earlier run, and starts the keeper's thread.
     pub(crate) fn start(process: &Process, home: Home, roles: Roles) -> Result<Self, Error> {
-        let retired = home.finish_orders().and_then(|()| home.retired()).map_err(|error| {
-            Error::unavailable(format!(
-                "cannot finish `quorate init` or `quorate recover` in {}: {error}",
-                home.dir.display()
-            ))
-        })?;
+        let retired = home
+            .finish_orders(roles.log_segment_bytes)
+            .and_then(|()| home.retired())
+            .map_err(|error| {
+                Error::unavailable(format!(
+                    "cannot finish `quorate init` or `quorate recover` in {}: {error}",
+                    home.dir.display()
+                ))
+            })?;
         if let Some(tls) = process.tls() {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }

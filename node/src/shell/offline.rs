@@ -20,7 +20,6 @@ use super::directory::{DataDirectory, NEWS, NODE, OBSERVER, REVOKED, decode_news
 use super::identity::{is_of_other_format, parse};
 use super::open;
 use crate::checkpoint::{self, Writer};
-use crate::log::disk::SEGMENT_BYTES_DEFAULT;
 use crate::log::error::OpenError;
 use crate::log::files::{Files, LogFile};
 use crate::log::recover::owner_of_segment;
@@ -160,6 +159,7 @@ pub fn install(
     (disk_id, node): (DiskId, NodeId),
     news: &News,
     snapshot: &Path,
+    segment_bytes: u64,
 ) -> io::Result<()> {
     let directory = DataDirectory::open(NODE, dir, disk_id).map_err(io::Error::other)?;
     let mut writer = Writer::begin(dir, disk_id)?;
@@ -171,7 +171,7 @@ pub fn install(
     }
     drop(writer.end()?);
     // Opening creates a log that starts after the checkpoint. A node with an id must have a log.
-    let opened = open::open(directory, SEGMENT_BYTES_DEFAULT).map_err(io::Error::other)?;
+    let opened = open::open(directory, segment_bytes).map_err(io::Error::other)?;
     let mut directory = opened.directory;
     directory.save_news(news).map_err(io::Error::other)?;
     directory.identify(news.cluster, node).map_err(io::Error::other)
