@@ -8,8 +8,7 @@ use quorate_protocol::command::{
     Answer, Command, CommandError, Get, GetResult, Range, ShardCommand, ShardError,
 };
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision, ShardId};
-use quorate_protocol::jump::REVISION_GAP;
+use quorate_protocol::ids::{Epoch, Index, LeaseId, ShardId};
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{ShardIdentity, Tenure, TenureEnd};
@@ -188,13 +187,9 @@ impl Store {
         // Our claims must be newer than those of any previous owner.
         let claimed =
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
-        // A lost owner kept creating revisions after its last claim. Skip past those revisions, because they might have
-        // been used as fencing tokens.
-        // The operator's jump by the clock does that too, and a further gap would put the revision ahead of the clock.
-        let has_jumped = self.revision.0 >= REVISION_GAP;
-        let gap = if (is_new && !has_jumped) || claimed > self.revision { REVISION_GAP } else { 0 };
-        let least = Revision(claimed.0.saturating_add(gap));
-        self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
+        // The operator has already jumped past the revisions of a lost owner. A higher claim is therefore one of a running
+        // shard, and a gap above it would put the revision ahead of the clock.
+        self.revision = self.revision.max(claimed.min(crate::SKIPPED_REVISION_MAX));
         let revision = self.revision.next();
         // Reset all tenures, so that no watch can continue across this revision.
         let lost =

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 use super::shards::{POLL_INTERVAL, Shards};
 use super::succeed::admit_successors;
 use super::{ranges, remove, save};
-use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
+use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step, highest_revision};
 use quorate_cli_io::connect::ClusterTarget;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{CommandOutput, Terminal, confirm, print_message};
@@ -93,10 +93,7 @@ impl Resume<'_> {
             for range in unwanted {
                 shard.send(ShardCommand::Discard { range: range.clone() }).await?;
             }
-            // A previous owner of these keys may have used any revision that a shard knows of.
-            let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision);
-            let used = claimed.chain(statuses.values().map(|it| it.revision)).max();
-            jump_past(&shard.client, used.unwrap_or_default(), self.timeout, &Terminal).await?;
+            jump_past(&shard.client, highest_revision(&statuses), self.timeout, &Terminal).await?;
             shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
             if shard.report().await?.status.owned != plan.owned {
                 return Err(needs_new_shard(id));

@@ -96,6 +96,15 @@ pub fn preview(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Result<Pla
     obstacle(id, gone, statuses).map_or_else(|| Ok(plan(id, statuses)), Err)
 }
 
+/// Returns the highest revision that any shard knows of. A previous owner of the lost keys may have used it, so a shard
+/// jumps past it before it is resumed.
+#[must_use]
+pub fn highest_revision(statuses: &Statuses) -> Revision {
+    let owners = statuses.values().flat_map(|status| status.map.owners.iter());
+    let claimed = owners.map(|(_, owner)| owner.revision);
+    claimed.chain(statuses.values().map(|status| status.revision)).max().unwrap_or_default()
+}
+
 /// Returns the command that tells the shard `holder` of the recovered cluster at `site`, if the holder's map still has a
 /// predecessor as `shard`. Every shard is told, because a suspended first shard spreads no changes of the map, and
 /// cannot be resumed while a slice waits for the predecessor.

@@ -7,10 +7,12 @@ use std::rc::Rc;
 use futures::future::join_all;
 use quorate_client::Error;
 use quorate_protocol::command::{Command, ShardCommand};
-use quorate_protocol::ids::{Epoch, Revision, ShardId};
+use quorate_protocol::ids::{Epoch, ShardId};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
-use quorate_shards::recovery::resume::{Obstacle, Plan, Statuses, Step, next_step, succession};
+use quorate_shards::recovery::resume::{
+    Obstacle, Plan, Statuses, Step, highest_revision, next_step, succession,
+};
 
 use super::cluster::Condition;
 use super::operator::{Operator, RETRY_PAUSE};
@@ -164,9 +166,7 @@ impl Rescue {
                 self.world.count(event);
             }
         }
-        let claimed = statuses[&ShardId::FIRST].map.owners.iter().map(|(_, owner)| owner.revision);
-        let used = claimed.chain(statuses.values().map(|status| status.revision)).max();
-        self.operator.jump_past(id, used.unwrap_or(Revision(0))).await;
+        self.operator.jump_past(id, highest_revision(&statuses)).await;
         self.operator.insist(id, Command::from(ShardCommand::Resume { owned: plan.owned })).await;
     }
 

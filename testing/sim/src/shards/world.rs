@@ -8,6 +8,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError, Range, ShardCommand};
 use quorate_protocol::entry::TokenId;
 use quorate_protocol::ids::{ClusterId, ShardId};
+use quorate_protocol::jump;
 use quorate_protocol::lineage::Lineage;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::Site;
@@ -21,12 +22,13 @@ use super::plan::Plan;
 use crate::check::Violation;
 use crate::executor::{Executor, Sleep};
 use crate::figures::Figures;
-use crate::host::Host;
+use crate::host::{Host, time_of_day};
 use crate::rng::RngExt as _;
 use crate::trace::Trace;
 use crate::world::World as Machines;
 
 const LOGINS: &str = "logins";
+const REVISIONS: &str = "revisions";
 
 /// The timeout of a request while no faults are injected.
 const CALM_TIMEOUT: Millis = Millis(5_000);
@@ -309,6 +311,11 @@ impl World {
         let revision = before.revision;
         self.log(|| format!("{shard} {id} after {revision}: {change:?} {command:?} -> {result:?}"));
         self.checks(|checks| self.at(shard, |it| checks.applied(shard, before, &it.store)));
+        // A recovery from nothing relies on the clock being ahead of every lost revision.
+        let soon = time_of_day(self.now() + Millis(1_000));
+        self.judge(require(jump::past(revision, soon).is_by_clock, REVISIONS, || {
+            format!("{shard} has revision {revision}, which is ahead of the clock")
+        }));
         match &result {
             ApplyResult::Answer(stored) if stored.entry_id == id => {
                 let answer = &stored.answer;
