@@ -10,9 +10,10 @@ use quorate_admin::Operator;
 use quorate_admin::health::Health;
 use quorate_client::Error;
 use quorate_client::router::{Credentials, Refused, Router};
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::Role;
 use quorate_transport::boxed;
+use quorate_transport::dial::keeper::identify_all;
 
 use super::child::{self, ChildProcess};
 use super::ports;
@@ -161,8 +162,11 @@ impl Cluster {
         let output = tokio::task::spawn_blocking(move || init.output()).await;
         let output = output.expect("running a program does not panic");
         let output = output.map_err(Failure::cannot("run `quorate init`"))?;
-        // A refusal means that the machines have data, so an earlier run has succeeded.
-        if !output.status.success() && output.status.code() != Some(Code::Refused as i32) {
+        // An earlier run may have succeeded without recording it.
+        let found = identify_all(self.runtime.servers.clone(), &Credentials::default()).await;
+        let has_cluster = found.iter().any(|(_, it)| it.disk.cluster != ClusterId::default());
+        let was_founded = has_cluster && output.status.code() == Some(Code::Refused as i32);
+        if !output.status.success() && !was_founded {
             self.started.iter_mut().try_for_each(ChildProcess::check)?;
             let why = String::from_utf8_lossy(&output.stderr);
             return Err(Failure::unavailable(format!("cannot found the cluster: {}", why.trim())));
