@@ -175,7 +175,7 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             it.server = Err(NoServer::OnlyObservers);
         }
         code if code.starts_with("shard")
-            && !matches!(code, "shard_suspended" | "shard_displaced") => {}
+            && !matches!(code, "shard_suspended" | "shard_displaced" | "shard_stray") => {}
         _ => node(it).findings.push(kind.found("something is wrong")),
     }
 }
@@ -207,6 +207,7 @@ fn shards(kind: &Kind) -> Option<ShardsHealth> {
         health: Health::of(found),
         status,
         ranges: Vec::new(),
+        other_cluster: None,
     };
     Some(ShardsHealth {
         own,

@@ -44,8 +44,16 @@ pub(super) struct ShardWaits {
     /// The shards that the recovery task cannot reach.
     unreachable: Vec<ShardId>,
     pub(super) lock_turns: LockTurns,
-    /// The shard that other machines expect at the addresses of this cluster, and when they last said so.
-    displaced: Option<(ShardId, Moment)>,
+    displaced: Option<Displaced>,
+}
+
+/// The last call of a shard that expects another cluster at the addresses of this one.
+#[derive(Clone, Copy, Debug)]
+struct Displaced {
+    expected: ShardId,
+    at: Moment,
+    /// The id of this cluster at that time. The call is void once `shard add` has changed it.
+    own: Option<ShardId>,
 }
 
 impl Driver {
@@ -106,21 +114,27 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the shard at whose addresses this cluster runs, without being a shard.
+    /// Returns the shard at whose addresses this cluster runs, according to another shard.
     #[must_use]
     pub fn displaced_shard(&self) -> Option<ShardId> {
-        let (shard, _) = self.shard.displaced.filter(|(_, at)| self.now < *at + DISPLACED_FOR)?;
-        self.store.as_ref().filter(|store| store.shard_id().is_none()).map(|_| shard)
+        let Displaced { expected, at, own } = self.shard.displaced?;
+        let is_current = self.now < at + DISPLACED_FOR && self.own_shard() == own;
+        is_current.then_some(expected)
     }
 
-    /// Returns the refusal for all requests while this cluster runs at the addresses of a shard.
+    /// Returns the refusal for all requests while this cluster runs at the addresses of a shard, without being one. A
+    /// shard only reports such calls, because they usually come from a shard that was replaced.
     pub(super) fn displaced(&self) -> Option<Refused> {
+        let shard = self.displaced_shard().filter(|_| self.own_shard().is_none())?;
         let why = format!(
-            "this cluster is no shard, but runs at the addresses of {}, so it serves no keys; see \
-             docs/runbooks/shard-lost.md",
-            self.displaced_shard()?
+            "this cluster is no shard, but runs at the addresses of {shard}, so it serves no keys; see \
+             docs/runbooks/shard-lost.md"
         );
         Some(Refused::Invalid { why })
+    }
+
+    fn own_shard(&self) -> Option<ShardId> {
+        self.store.as_ref()?.shard_id()
     }
 
     /// Returns the status of the shard. The coordinator adds what only it knows.
@@ -149,9 +163,10 @@ impl Driver {
         who: &Principal,
         query: RecoveryQuery,
     ) {
-        if let RecoveryQuery::Displaced(shard) = query {
+        if let RecoveryQuery::Displaced(expected) = query {
             if *who == Principal::Machine {
-                self.shard.displaced = Some((shard, self.now));
+                self.shard.displaced =
+                    Some(Displaced { expected, at: self.now, own: self.own_shard() });
             }
             return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
         }

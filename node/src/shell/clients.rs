@@ -59,7 +59,7 @@ pub(super) trait Host {
         None
     }
 
-    /// Returns the shard at whose addresses this cluster runs, without being a shard.
+    /// Returns the shard at whose addresses this cluster runs, according to another shard.
     fn displaced_shard(&self) -> Option<ShardId> {
         None
     }

@@ -42,9 +42,12 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
             shard.0
         ))
     });
-    let displaced = facts.displaced.map(|shard| {
-        let what = format!("this cluster runs at the addresses of {shard}, so it serves no keys");
-        kinds::SHARD_DISPLACED.found(what)
+    let displaced = facts.displaced.map(|shard| match status.shard {
+        None => kinds::SHARD_DISPLACED
+            .found(format!("this cluster runs at the addresses of {shard}, so it serves no keys")),
+        Some(_) => kinds::SHARD_STRAY.found(format!(
+            "a shard that is not in the map expects its {shard} here, so some keys have two owners"
+        )),
     });
     let differing = facts
         .disagreement

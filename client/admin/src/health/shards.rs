@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_protocol::command::Range;
 use quorate_protocol::finding::{Finding, kinds};
-use quorate_protocol::ids::ShardId;
+use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
+use quorate_transport::dial::keeper::identify_all;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -43,6 +44,8 @@ pub struct ShardHealth {
     pub status: Option<ShardStatus>,
     /// The ranges that the shard owns. If the shard does not report them, they come from the shard map.
     pub ranges: Vec<Range>,
+    /// The cluster of a machine that answers at the addresses instead of the shard. An empty machine has the default id.
+    pub other_cluster: Option<ClusterId>,
 }
 
 impl ShardsHealth {
@@ -237,7 +240,18 @@ impl ShardHealth {
             Some(status) if !status.is_suspended => status.owned.clone(),
             _ => mapped.map(|(range, _)| range).collect(),
         };
-        Ok(Self { id, addresses: map.shards[&id].addresses.clone(), health, status, ranges })
+        let addresses = map.shards[&id].addresses.clone();
+        let links = shard.connection().links();
+        let found = match health.reached() {
+            true => Vec::new(),
+            false => {
+                let found = identify_all(addresses.clone(), links.credentials());
+                tokio::time::timeout(timeout, found).await.unwrap_or_default()
+            }
+        };
+        let others = found.iter().map(|(_, it)| it.disk.cluster);
+        let other_cluster = others.filter(|it| *it != links.cluster()).max();
+        Ok(Self { id, addresses, health, status, ranges, other_cluster })
     }
 
     /// Returns the shard's findings as the client of another shard sees them. That client's own shard is available.
@@ -263,10 +277,14 @@ impl ShardHealth {
     /// Returns why the shard is unavailable, or `None` if it is available.
     #[must_use]
     pub fn outage(&self) -> Option<String> {
-        match self.health.reached() {
-            true => self.health.outage(),
-            false => Some("none of its machines answers".to_owned()),
+        if self.health.reached() {
+            return self.health.outage();
         }
+        Some(match self.other_cluster {
+            None => "none of its machines answers".to_owned(),
+            Some(it) if it == ClusterId::default() => "only empty machines answer".to_owned(),
+            Some(other) => format!("cluster {other} runs at its addresses"),
+        })
     }
 
     /// Returns whether the shard serves its keys.

@@ -173,6 +173,10 @@ crate::kinds! {
     SHARD_JOINING = "shard_joining", Degraded, Cluster,
         "A shard has no copy of the shard map, so it serves no keys.",
         "check that the machines of all shards can reach each other";
+    SHARD_STRAY = "shard_stray", Degraded, Cluster,
+        "A shard that is not in the shard map still runs, and serves keys that now have another owner.",
+        "stop the machines of the replaced shards, but keep their disks, which may have later writes; see \
+         docs/runbooks/shard-lost.md";
     SHARDS_CUT_OFF = "shards_cut_off", Degraded, Cluster,
         "Two shards are available, but one cannot reach the other.",
         "check the network between their machines, and the addresses in `quorate shard list`";

@@ -21,8 +21,8 @@ pub enum ShardCommand {
     /// Add an empty cluster as a shard, or update the addresses of a shard
     ///
     /// First start the new cluster with `quorate serve`, with its own --cluster list and with
-    /// certificates from the same certificate authority. The shard owns no keys until you move some
-    /// to it.
+    /// certificates from the same certificate authority, and found it with `quorate init`. The shard
+    /// owns no keys until you move some to it.
     #[command(after_help = "Example:\n  quorate shard add 10.0.0.4,10.0.0.5,10.0.0.6")]
     Add {
         /// The addresses of the shard's machines, as in its --cluster list

@@ -148,7 +148,7 @@ impl Host for OwnShard {
         let router = self.shard(shard)?;
         tokio::select! {
             status = current_status(&router, PROBE_TIMEOUT) => status,
-            never = warn_displacer(&router, shard) => match never {},
+            never = warn_displacer(&self.shards, &router, shard) => match never {},
         }
     }
 
@@ -188,7 +188,8 @@ impl Host for OwnShard {
 
 /// Looks for a new cluster at the addresses of a silent shard, and tells its nodes that they have displaced that shard.
 /// A mistaken `quorate init` or `quorate recover` founds such a cluster, which would otherwise answer for every key.
-async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
+async fn warn_displacer(shards: &Router, silent: &Router, shard: ShardId) -> Infallible {
+    let cluster_of = |id| Some(shards.shard(id).ok()?.connection().links().cluster());
     let links = silent.connection().links();
     loop {
         tokio::time::sleep(DISPLACER_INTERVAL).await;
@@ -196,7 +197,9 @@ async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
         for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
             let is_displacer = node.status.is_ok_and(|it| {
                 let is_other_cluster = it.cluster.is_some_and(|it| it != links.cluster());
-                is_other_cluster && it.shard.is_none()
+                // A recovered shard is suspended until the map has it.
+                let is_mapped = it.shard.is_some_and(|id| cluster_of(id) == it.cluster);
+                is_other_cluster && !is_mapped && !it.is_suspended
             });
             if is_displacer {
                 let node = KvClient::from(other.connection().links().node(&node.address));
