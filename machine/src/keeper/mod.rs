@@ -71,6 +71,14 @@ pub(crate) struct Roles {
     pub(crate) log_segment_bytes: u64,
 }
 
+impl Roles {
+    fn may_be_trial(&self) -> bool {
+        let resolves = |at: &str| at.to_socket_addrs().is_ok_and(|mut all| all.next().is_some());
+        let is_local = self.server.as_deref().is_some_and(|at| is_loopback(at) && resolves(at));
+        self.configured.is_empty() && is_local
+    }
+}
+
 /// The operators' commands that this process has accepted.
 #[derive(Default)]
 struct Orders {
@@ -163,9 +171,7 @@ impl Keeper {
 
     /// Returns whether the process is a *trial*: a server without a list or TLS, that others reach only on loopback.
     pub(crate) fn is_trial(&self) -> bool {
-        let Roles { server, configured, .. } = &self.shared.roles;
-        let is_local = server.as_deref().is_some_and(|at| is_loopback(at) && resolves(at));
-        configured.is_empty() && self.shared.credentials.tls.is_none() && is_local
+        self.shared.roles.may_be_trial() && self.shared.credentials.tls.is_none()
     }
 
     /// Returns the flag in which the server notes that an existing cluster has called it.
@@ -192,10 +198,6 @@ impl Keeper {
             status.findings.extend(all.into_iter().take(FINDINGS_MAX));
         });
     }
-}
-
-fn resolves(address: &str) -> bool {
-    address.to_socket_addrs().is_ok_and(|mut all| all.next().is_some())
 }
 
 fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<Finding> {
@@ -523,5 +525,20 @@ fn refusal(request: &RecoveryRequest, why: String) -> RecoveryResponse {
         RecoveryRequest::Stage { .. } => RecoveryResponse::Stage(Err(why)),
         RecoveryRequest::Found { .. } => RecoveryResponse::Found(Err(why)),
         RecoveryRequest::Delete { .. } => RecoveryResponse::Delete(Err(why)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_on_loopback_may_be_a_trial() {
+        for (address, expected) in
+            [("127.0.0.1:1", true), ("192.0.2.1:1", false), ("no port", false)]
+        {
+            let roles = Roles { server: Some(address.to_owned()), ..Roles::default() };
+            assert_eq!(roles.may_be_trial(), expected, "{address}");
+        }
     }
 }

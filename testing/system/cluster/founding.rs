@@ -143,6 +143,18 @@ fn an_init_that_is_interrupted_at_any_step_can_be_repeated() {
 }
 
 #[test]
+fn init_orders_no_machine_after_one_that_has_refused() {
+    let fleet = waiting(3, &[]);
+    settled(&fleet);
+    let first = (0..3).min_by_key(|machine| &fleet.addresses[*machine]).unwrap();
+    // The machine cannot write its order.
+    let retired = fleet.data(first).join("retired");
+    std::fs::create_dir_all(retired.join("founding.next")).unwrap();
+    assert_ends(&fleet.run(&["init"]), 5, "cannot found the cluster");
+    assert_eq!(clusters(&fleet), [ClusterId::default()].into());
+}
+
+#[test]
 fn an_earlier_init_cannot_finish_once_a_later_one_has_reserved_a_machine() {
     let fleet = waiting(1, &[]);
     let seen = settled(&fleet)[0].disk;

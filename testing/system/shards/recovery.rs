@@ -209,6 +209,7 @@ fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
     let verified = cluster.run(&["verify", "part.jsonl"]);
     expect(&verified, 7, "PARTIAL");
     assert!(stdout(&verified).starts_with("partial: 1 key"));
+    expect(&run_at(&cluster, 4, "recover --yes --from part.jsonl"), 3, "lacks the keys 2/");
 
     expect(
         &run(&cluster, &format!("shard add {} --timeout 2s", addresses(&cluster, 4))),
