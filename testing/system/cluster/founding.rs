@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
 use quorate_harness::attacks::web;
-use quorate_harness::{Fleet, free_address, program, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{Daemon, Fleet, free_address, program, stderr, stdout, succeeds, wait_until};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::{Founding, MachineSurvey};
 use quorate_protocol::time::Millis;
@@ -203,6 +203,29 @@ fn a_recovery_after_a_mistaken_init_needs_no_force() {
     assert_ends(&fleet.run(&["recover", "--yes"]), 2, "have no data");
     fleet.run_ok(&["recover", "--yes", "--from", "all.jsonl"]);
     assert_eq!(fleet.run_ok(&["read", "k"]), "v\n");
+}
+
+#[test]
+fn a_subscriber_outlasts_the_loss_of_all_disks() {
+    let mqtt = free_address();
+    let (host, port) = mqtt.split_once(':').unwrap();
+    let mut fleet = waiting(1, &["--mqtt", &mqtt]);
+    fleet.run_ok(&["init"]);
+    fleet.run_ok(&["write", "mqtt/t", "before"]);
+    fleet.run_ok(&["backup", "all.jsonl"]);
+    let log = fleet.dir().join("subscriber.log");
+    let mut command = Command::new("stdbuf");
+    command.args(["-oL", "mosquitto_sub", "-d", "-h", host, "-p", port, "-t", "t"]);
+    let output = std::fs::File::options().create(true).append(true).open(&log).unwrap();
+    let subscriber = Daemon::started(command.stdout(output), log);
+    wait_until("it has the first value", || subscriber.log().contains("before"));
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 1, &["--mqtt", &mqtt]);
+    wait_until("it tries again", || subscriber.log().matches("sending CONNECT").count() > 3);
+    fleet.run_ok(&["recover", "--yes", "--from", "all.jsonl"]);
+    fleet.run_ok(&["write", "mqtt/t", "after"]);
+    wait_until("it has the second value", || subscriber.log().contains("after"));
 }
 
 #[test]

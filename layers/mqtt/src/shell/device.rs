@@ -105,6 +105,12 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device
         }
     };
     gateway.lock().refused += 1;
+    // Some clients give up permanently after any refusal, and would then miss the recovery of empty machines.
+    if reason == ConnectAckReason::ServerUnavailable
+        && gateway.node.with_standing(|it| it.node.is_none())
+    {
+        return None;
+    }
     let mut bytes = BytesMut::new();
     let _ = codec.encode(refusal(reason), &mut bytes);
     wire.queue([bytes.freeze()]);
