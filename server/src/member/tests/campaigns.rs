@@ -35,6 +35,17 @@ fn only_a_newer_state_without_the_server_prevents_its_campaign() {
 }
 
 #[test]
+fn the_first_leader_needs_the_promises_of_all_founders() {
+    let mut it = Single::founder(1, 3);
+    let founder = |peer| PeerStatus { step: Step::default(), ..leaderless(peer) };
+    assert!(it.time_to_campaign(founder).is_some());
+    it.respond(2, PeerResponse::Promised(None));
+    assert!(!it.leads());
+    it.respond(3, PeerResponse::Promised(None));
+    assert!(it.leads());
+}
+
+#[test]
 fn a_new_leader_continues_from_the_newest_promised_state() {
     for numbers in [[7, 6], [6, 7], [4, 7]] {
         let mut it = candidate(5);
