@@ -293,6 +293,7 @@ impl World {
             self.checks.trace.log(|| format!("    server{server_id} -> {out:?}"));
             match out {
                 ServerOut::Answer(call, answer) => {
+                    self.checks.spec.server_answered(&answer);
                     self.answer(end, call, Response::Registry(answer));
                 }
                 ServerOut::Say(call, said) => {

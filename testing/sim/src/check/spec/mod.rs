@@ -19,6 +19,7 @@ use quorate_node::core::effect::Effect;
 use quorate_node::core::event::Event;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::registry::RegistryResponse;
 use quorate_server::core::state::State;
 use quorate_server::member::RegistryMember;
 use quorate_server::member::record::{Record, Step};
@@ -62,6 +63,12 @@ impl Spec {
         self.check(|spec| spec.servers.stepped(member.record()));
         if let Some(core) = member.core() {
             self.registry.observe(member.record().step(), core.state());
+        }
+    }
+
+    pub(crate) fn server_answered(&mut self, response: &RegistryResponse) {
+        if let RegistryResponse::ProposeMembers(Ok(view)) = response {
+            self.check(|spec| registry::answered(&mut spec.model, view));
         }
     }
 

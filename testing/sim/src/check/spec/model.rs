@@ -20,6 +20,8 @@ pub(super) struct Model {
     pub(super) disks: BTreeMap<NodeId, DiskId>,
     /// The newest process on each disk.
     pub(super) processes: BTreeMap<DiskId, ProcessId>,
+    /// For each epoch whose proposal was never seen, the specification before it, and the registry after it.
+    pub(super) skipped: BTreeMap<Epoch, (Cluster, State)>,
 }
 
 impl Default for Model {
@@ -31,6 +33,7 @@ impl Default for Model {
             epochs: BTreeMap::from([(Epoch(0), 0)]),
             disks: BTreeMap::new(),
             processes: BTreeMap::new(),
+            skipped: BTreeMap::new(),
         }
     }
 }

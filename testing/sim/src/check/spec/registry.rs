@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_protocol::view::View;
 use quorate_server::core::state::State;
 use quorate_server::member::record::{Ballot, Step};
 use quorate_spec::Set;
@@ -96,20 +97,35 @@ fn marked(model: &Model, state: &State) -> Result<Set, String> {
     marked.map(|(node, _)| model.node(*node)).collect()
 }
 
+fn proposal_of(model: &Model, state: &State, view: &View) -> Result<Action, String> {
+    Ok(Action::Propose {
+        coordinator: model.node(view.coordinator)?,
+        members: model.set(&view.members)?,
+        size: if state.settings.one_copy { 1 } else { state.copies().size(&view.members) },
+    })
+}
+
+/// Notes that a coordinator is told of its proposal. A new leader handles all waiting calls in one step, so it can make
+/// and withdraw a proposal that no observed state has.
+pub(super) fn answered(model: &mut Model, view: &View) -> Result<(), String> {
+    let Some((mut before, state)) = model.skipped.remove(&view.epoch) else { return Ok(()) };
+    let action = proposal_of(model, &state, view)?;
+    before
+        .step(action)
+        .map_err(|why| model.explain(&format!("{action:?} was not allowed: {why}")))?;
+    let epoch = model.epoch(view.epoch)?;
+    model.cluster.views[epoch] = before.views[epoch].clone();
+    Ok(())
+}
+
 fn propose(model: &mut Model, state: &State) -> Result<(), String> {
     if !model.epochs.contains_key(&state.newest.epoch) {
-        model.step(match &state.proposed {
-            Some(proposed) => Action::Propose {
-                coordinator: model.node(proposed.view.coordinator)?,
-                members: model.set(&proposed.view.members)?,
-                size: if state.settings.one_copy {
-                    1
-                } else {
-                    state.copies().size(&proposed.view.members)
-                },
-            },
-            None => Action::SkipEpoch,
-        })?;
+        if let Some(proposed) = &state.proposed {
+            model.step(proposal_of(model, state, &proposed.view)?)?;
+        } else {
+            model.skipped.insert(state.newest.epoch, (model.cluster.clone(), state.clone()));
+            model.step(Action::SkipEpoch)?;
+        }
         model.epochs.insert(state.newest.epoch, model.cluster.newest_epoch());
     }
     // A node that is marked again keeps its mark when the view is activated.
