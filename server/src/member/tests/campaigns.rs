@@ -40,9 +40,9 @@ fn the_first_leader_needs_the_promises_of_all_founders() {
     let founder = |peer| PeerStatus { step: Step::default(), ..leaderless(peer) };
     assert!(it.time_to_campaign(founder).is_some());
     it.respond(2, PeerResponse::Promised(None));
-    assert!(!it.leads());
+    assert!(it.is_candidate());
     it.respond(3, PeerResponse::Promised(None));
-    assert!(it.leads());
+    assert_ne!(it.disk.step(), Step::default());
 }
 
 #[test]
