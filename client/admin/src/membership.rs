@@ -228,7 +228,7 @@ impl<'a> Registry<'a> {
         let is_gone =
             |status: &ServerStatus| nodes.iter().all(|it| !status.nodes.contains_key(&it));
         self.progress.message(&match self.wait_until(is_gone).await {
-            true => format!("{name} is removed; stop its service, and empty its data directory"),
+            true => format!("{name} is removed; stop its service, and move its data directory aside before you use it again"),
             false => format!(
                 "{name} is being removed; keep its data until `quorate status` no longer lists it"
             ),

@@ -465,9 +465,7 @@ impl<F: Files> DiskLog<F> {
 
 /// Returns the error for exhausted segment or sequence numbers, which only a forged file can cause.
 fn no_number_left() -> io::Error {
-    io::Error::other(
-        "the log has run out of sequence numbers; start the node with an empty directory",
-    )
+    io::Error::other("the log has run out of sequence numbers; move the node's directory aside")
 }
 
 /// Adds the name of the file to an error.

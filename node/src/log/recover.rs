@@ -219,7 +219,7 @@ fn check_start(
         _ => return Ok(()),
     };
     Err(OpenError::Foreign(format!(
-        "{} is missing; restore it, or start the node with an empty directory to join as a new \
+        "{} is missing; restore it, or move the node's directory aside to join as a new \
          node",
         FileName::Segment(missing)
     )))
@@ -239,7 +239,7 @@ impl<File: LogFile> RecoveredLog<File> {
         let broken = |offset: usize, rule: BrokenRule| {
             OpenError::Foreign(format!(
                 "{name} has invalid contents at byte {offset} (violated rule: {rule}); restore \
-                 this node's original files, or start the node with an empty directory"
+                 this node's original files, or move the node's directory aside"
             ))
         };
         let state = &mut self.index.state;
@@ -319,7 +319,7 @@ pub(crate) fn check_disk(file: &str, found: DiskId, expected: DiskId) -> Result<
     }
     Err(OpenError::Foreign(format!(
         "{file} belongs to disk {found}, but this is disk {expected}; restore this node's \
-         original files, or start the node with an empty directory"
+         original files, or move the node's directory aside"
     )))
 }
 

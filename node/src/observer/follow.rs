@@ -303,8 +303,8 @@ impl Driver {
         if let Some(ours) = self.cluster().filter(|ours| *ours != news.cluster) {
             return self.fail(Problem::Permanent(format!(
                 "this observer's data belongs to cluster {ours}, but it reached cluster {}; use \
-                 the address of the original cluster, or start the observer with an empty \
-                 directory",
+                 the address of the original cluster, or move the observer's directory \
+                 aside",
                 news.cluster
             )));
         }

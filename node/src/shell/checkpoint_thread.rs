@@ -62,7 +62,7 @@ pub(super) fn run<D>(
             CheckpointStep::Discard => {
                 if let Err(error) = checkpoint::set_aside(dir) {
                     inbox.put(Input::Failed(Error::Failed(format!(
-                        "cannot move a damaged checkpoint aside ({error}); delete it, then \
+                        "cannot move a damaged checkpoint aside ({error}); move it yourself, then \
                          restart the node"
                     ))));
                 }

@@ -36,8 +36,8 @@ pub enum StopReason {
     /// This server has founded a cluster at an address that belongs to another cluster.
     #[error(
         "this machine runs its own cluster, but cluster {0} expects one of its servers at this \
-         address. If this machine has lost its disk, empty its data directory and start it with \
-         all machines in --cluster; anything written to it in the meantime will be lost. If it \
+         address. If this machine has lost its disk, move its data directory aside and start it with \
+         all machines in --cluster; only that directory has what was written to it meanwhile. If it \
          has left that cluster, run `quorate machine remove` on that cluster"
     )]
     SecondCluster(ClusterId),
@@ -49,5 +49,5 @@ pub enum StopReason {
 }
 
 const LOST: &str = "the server's state was lost or restored from an old copy. Never start a \
-    server from a copy. Empty this server's own directory, and start it again. Unless the other \
+    server from a copy. Move this server's own directory aside, and start it again. Unless the other \
     servers are a majority, then run `quorate recover`: see docs/runbooks/recover.md";

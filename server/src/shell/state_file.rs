@@ -40,7 +40,7 @@ pub enum StateFileError {
     Dir(#[from] DirError),
     /// The state file is damaged.
     #[error(
-        "{} is damaged ({why}). If the other servers still form a majority, empty the directory, \
+        "{} is damaged ({why}). If the other servers still form a majority, move the directory aside, \
          and this server rejoins them; otherwise `quorate recover` continues with the data of \
          the nodes: see docs/runbooks/recover.md",
         .file.display()

@@ -232,7 +232,7 @@ fn how_to_get_access(for_machines: bool) -> &'static str {
 pub enum RegistryError {
     #[error(
         "this is cluster {mine}, but the node's data belongs to cluster {theirs}; connect the \
-         node to its own cluster, or start it with an empty directory"
+         node to its own cluster, or move its directory aside"
     )]
     OtherCluster { mine: ClusterId, theirs: ClusterId },
     /// A known node is registering from a new process. The process must register again with this number, to prove that
@@ -241,12 +241,12 @@ pub enum RegistryError {
     #[error("register again with proof {proof}, to show that this process is still running")]
     Prove { proof: u64 },
     #[error(
-        "{node} is registered with disk {bound}, not {offered}; start the node with an empty \
-         directory to join as a new node"
+        "{node} is registered with disk {bound}, not {offered}; move the node's directory \
+         aside to join as a new node"
     )]
     OtherDisk { node: NodeId, bound: DiskId, offered: DiskId },
     #[error(
-        "{node} was removed from the registry; empty the node's data directory to join as a new node"
+        "{node} was removed from the registry; move the node's directory aside to join as a new node"
     )]
     UnknownNode { node: NodeId },
     /// The call requires the current epoch, but specified a different one.

@@ -71,7 +71,7 @@ pub(super) async fn remove(
     take_out(shards, id).await?;
     let note = format!(
         "removed {id}; point the clients that use {} to another shard, then stop its machines, \
-         empty their data directories, and revoke their certificates",
+         move any retired data to a safe place, empty their directories, and revoke their certificates",
         shard.addresses.join(",")
     );
     Ok(CommandOutput::done(note, RemovedJson { shard: id.0, keys }))
