@@ -104,7 +104,7 @@ pub(crate) struct Import {
     /// Load only the keys that do not exist in the cluster, and never overwrite a key
     #[arg(long, conflicts_with = "merge")]
     pub(crate) missing_only: bool,
-    /// Report what would be written and which keys would be overwritten, without changing anything
+    /// Report what would be written and which keys would be overwritten or, with --missing-only, created, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Skip the first N keys of the file, to resume an interrupted import

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quorate_admin::backup::{AsOf, Backup, BackupReader, Provenance, list_missing};
+use quorate_admin::backup::{AsOf, Backup, BackupReader, Provenance, SavedKey, list_missing};
 use quorate_admin::import::{Existing, Import, ImportSource, ImportedShard};
 use quorate_admin::json::{BytesField, RangeFields};
 use quorate_admin::shards;
@@ -15,7 +15,7 @@ use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, pro
 use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
 use quorate_client::{Error, Key};
-use quorate_protocol::ids::ShardId;
+use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::lineage::{Kinship, Lineage, SavedPosition};
 use quorate_protocol::units::counted;
 use serde::Serialize;
@@ -58,8 +58,10 @@ pub(crate) async fn backup(
     let older = older_backups(&directory, &file).map_err(Failure::cannot("list the backups"))?;
     let newest = position_of(&file);
     let older: Vec<_> = older.into_iter().rev().map(|path| (position_of(&path), path)).collect();
-    if let Some((previous, new)) = older.first().zip(newest.as_ref()) {
-        check_continues(previous, new.0).inspect_err(discard)?;
+    let previous =
+        older.iter().find_map(|(position, path)| Some((position.as_ref()?.0, path.as_path())));
+    if let Some((previous, (new, lineage))) = previous.zip(newest.as_ref()) {
+        check_continues(previous, (*new, &file), lineage).inspect_err(discard)?;
     }
     let mut seen = BTreeSet::new();
     for (number, (position, file)) in older.iter().enumerate() {
@@ -87,24 +89,59 @@ pub(crate) async fn backup(
     Ok(())
 }
 
-/// Fails if the revision of a cluster has decreased since its previous backup, which means that its disks were rolled
-/// back.
+/// Fails unless the cluster of the new backup is that of the previous one, without a rollback, or its successor.
 fn check_continues(
-    (previous, path): &(Option<(SavedPosition, Lineage)>, PathBuf),
-    new: SavedPosition,
+    (old, old_path): (SavedPosition, &Path),
+    (new, new_path): (SavedPosition, &Path),
+    lineage: &Lineage,
 ) -> Result<(), Failure> {
-    match previous {
-        Some((old, _)) if old.cluster == new.cluster && new.revision < old.revision => {
-            Err(Failure::refused(format!(
-                "the new backup was discarded: it has revision {}, but {} has revision {}; if the cluster's \
-             disks were rolled back, see docs/runbooks/recover.md",
-                new.revision,
-                path.display(),
-                old.revision
-            )))
+    // A backup of release 1.x names no cluster.
+    let is_unnamed = old.cluster == ClusterId::default() && old.revision <= new.revision;
+    let why = match lineage.classify(new.cluster, old) {
+        Kinship::Unrelated if !is_unnamed => "is of another cluster",
+        Kinship::Same
+            if new.revision < old.revision || contradicts(old_path, new_path) == Some(true) =>
+        {
+            "has writes that the cluster has lost, so its disks were probably rolled back"
         }
-        _ => Ok(()),
+        _ => return Ok(()),
+    };
+    Err(Failure::refused(format!(
+        "the new backup was discarded, and no backup was deleted: {} {why}",
+        old_path.display()
+    ))
+    .hint(
+        "if data is missing, see docs/runbooks/recover.md. To accept the cluster as it is, move the old backups to \
+         another directory",
+    ))
+}
+
+/// Returns whether the new backup has a key from the time of the old one, which the old one does not have. That reveals
+/// a rollback even after the revision has risen again. Returns `None` if the files cannot be compared.
+fn contradicts(old: &Path, new: &Path) -> Option<bool> {
+    let open = |path| Some(BackupReader::new(io::BufReader::new(fs::File::open(path).ok()?)));
+    let (mut old, mut new) = (open(old)?, open(new)?);
+    let mut known = old.next_key().ok()?;
+    while let Some(SavedKey { item, lease_ttl }) = new.next_key().ok()? {
+        let (AsOf::Revision(revision), AsOf::Revision(_)) = (old.as_of(), new.as_of()) else {
+            return None;
+        };
+        // A backup may leave out a key with a lease.
+        if item.key.is_system() || item.modified > revision || lease_ttl.is_some() {
+            continue;
+        }
+        while known.as_ref().is_some_and(|it| it.item.key < item.key) {
+            known = old.next_key().ok()?;
+        }
+        let is_same = |it: &SavedKey| {
+            (&it.item.key, it.item.modified, &it.item.value)
+                == (&item.key, item.modified, &item.value)
+        };
+        if !known.as_ref().is_some_and(is_same) {
+            return Some(true);
+        }
     }
+    Some(false)
 }
 
 /// Returns the position of a backup, or that of its first shard. Returns `None` if the file cannot be read.

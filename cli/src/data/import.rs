@@ -44,11 +44,21 @@ pub(super) async fn import(
             "--prune with an empty prefix would delete every other key; name a prefix",
         ));
     }
-    let wanted = read_source(args, prefix, &range)?;
+    let (wanted, file) = read_source(args, prefix, &range)?;
     check_limits(client, &wanted).await?;
     let options = ReadOptions::default().timeout(request.timeout);
     let current = Listing::new(client, Get::of(range), options).all().await?;
     let diff = diff_of(current, wanted, args.prune);
+    if let Some(ImportSource::Backup(reader, _)) = file {
+        let mut deleted = diff.0.iter().filter(|(_, edit)| edit.put.is_none());
+        if let Some((key, _)) = deleted.find(|(key, _)| !reader.covers(key)) {
+            return Err(Failure::refused(format!(
+                "nothing was changed: --prune would delete {key}, but the backup does not cover that key. It was made \
+                 of another prefix, or of only some shards"
+            ))
+            .hint("use a --prefix that the backup covers, or --merge instead of --prune"));
+        }
+    }
     let done = |note: String, changed| {
         print_message(&note);
         Ok(CommandOutput::done("done", ImportedJson { changed }))
@@ -102,12 +112,12 @@ async fn check_limits(client: &Router, wanted: &BTreeMap<Key, Put>) -> Result<()
     })
 }
 
-/// Returns the keys of the source that are in the range.
+/// Returns the keys of the source that are in the range, and the source if it is a file.
 fn read_source(
     args: &args::Import,
     prefix: &str,
     range: &Range,
-) -> Result<BTreeMap<Key, Put>, Failure> {
+) -> Result<(BTreeMap<Key, Put>, Option<ImportSource>), Failure> {
     let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
     let selects_otherwise = args.from.is_some() || args.to.is_some() || args.shard.is_some();
     if selects_otherwise || args.missing_only || args.partial || args.skip > 0 {
@@ -115,12 +125,12 @@ fn read_source(
             "with a directory or --prune, use only --prefix, --prune, --dry-run and --yes",
         ));
     }
-    let puts: Vec<_> = match directory::is_named(path) {
-        true => directory::read(path, prefix)?
-            .into_iter()
-            .map(|(key, value)| Put::of(key, value))
-            .collect(),
-        false => read_file(path, range)?,
+    let (puts, file) = match directory::is_named(path) {
+        true => {
+            let files = directory::read(path, prefix)?.into_iter();
+            (files.map(|(key, value)| Put::of(key, value)).collect(), None)
+        }
+        false => read_file(path, range).map(|(puts, file)| (puts, Some(file)))?,
     };
     if puts.is_empty() {
         // A failed checkout or a wrong prefix must not delete everything.
@@ -129,10 +139,10 @@ fn read_source(
             path.display()
         )));
     }
-    Ok(puts.into_iter().map(|put| (put.key.clone(), put)).collect())
+    Ok((puts.into_iter().map(|put| (put.key.clone(), put)).collect(), file))
 }
 
-fn read_file(path: &Path, range: &Range) -> Result<Vec<Put>, Failure> {
+fn read_file(path: &Path, range: &Range) -> Result<(Vec<Put>, ImportSource), Failure> {
     let (opened, name) = open(path)?;
     let mut source = ImportSource::new(&opened, name)?;
     let mut puts = Vec::new();
@@ -148,14 +158,7 @@ fn read_file(path: &Path, range: &Range) -> Result<Vec<Put>, Failure> {
             counted(skipped, "key")
         ));
     }
-    if let ImportSource::Backup(reader, _) = source
-        && reader.missing().iter().any(|it| it.overlaps(range))
-    {
-        return Err(Failure::refused(
-            "this backup is partial, and lacks keys of the prefix; use a complete one",
-        ));
-    }
-    Ok(puts)
+    Ok((puts, source))
 }
 
 /// A temporary key is left as it is, because it belongs to a running program.

@@ -64,7 +64,11 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
         ))
         .hint("`quorate export` with the same arguments saves the keys that are readable"));
     }
-    let mut writer = BackupWriter::default();
+    let range = prefix_range(&args.prefix);
+    let shard = store.shard_status();
+    let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());
+    let parts: Vec<_> = owned.iter().filter_map(|owned| common_keys(owned, &range)).collect();
+    let mut writer = BackupWriter::of(parts.clone());
     let as_of = AsOf::Revision(store.revision());
     if !is_plain {
         let provenance = Provenance {
@@ -78,10 +82,7 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
             store.leases().map(|(id, lease)| (id, lease.ttl)).collect(),
         );
     }
-    let range = prefix_range(&args.prefix);
-    let shard = store.shard_status();
-    let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());
-    for part in owned.iter().filter_map(|owned| common_keys(owned, &range)) {
+    for part in parts {
         for item in store.items(&part).filter(|item| !item.key.is_system()) {
             writer.keys(&[item]);
             to.write(&writer.take_lines(), writer.key_count())?;
@@ -106,7 +107,9 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
         print_message(&format!("the source's last write was at {}", time::local(last)));
     }
     if let Some(shard) = shard {
-        print_message(&format!("warning: the file contains only the keys of {}", shard.id));
+        let risk =
+            if is_plain { ", so `import --prune` would delete those of the others" } else { "" };
+        print_message(&format!("warning: the file contains only the keys of {}{risk}", shard.id));
     }
     if !summary.is_intact {
         return Err(Failure::refused(format!(

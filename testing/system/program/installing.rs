@@ -90,8 +90,8 @@ fn a_new_cluster_displaces_no_backup_until_it_is_restored() {
     fleet.run_ok(&["write", "k", "v"]);
     fleet.run_ok(&["backup", old]);
     replace_cluster(&mut fleet);
-    fleet.run_ok(&["backup", "backups", "--keep", "1"]);
-    assert!(fleet.dir().join(old).exists());
+    assert!(stderr(&fleet.run(&["backup", "backups", "--keep", "1"])).contains("another cluster"));
+    assert!(fleet.dir().join(old).exists() && fs::read_dir(&dir).unwrap().count() == 1);
     fleet.run_ok(&["recover", "--yes", "--from", old]);
     fleet.run_ok(&["backup", "backups", "--keep", "1"]);
     assert!(!fleet.dir().join(old).exists());

@@ -1,12 +1,14 @@
 //! The backup format: all keys at one revision, as JSON Lines.
 //!
 //! ```text
-//! {"quorate_backup":2,"revision":R,"source":{...}}   with the cluster, its predecessors and the time
+//! {"quorate_backup":2,"ranges":[...],"revision":R,"source":{...}}   with the cluster, its predecessors and the time
 //! {"key":"k","value":"v",...}              one line for each key, in key order
 //! {"system":{"key_base64":"...",...}}      in an administrator's backup of all keys: users, cursors and MQTT sessions,
 //! {"settings":{...},"revoked":[...]}       the settings, and the revoked certificates of machines and of root
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
+//!
+//! A backup has every key in its `ranges`, so only there does a missing key mean that the cluster had none.
 //!
 //! A backup of several shards is a consistent snapshot across all of them. Its first line has
 //! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
@@ -180,13 +182,13 @@ impl Backup {
             setup_source: None,
             options,
             has_all_keys: range == Range::all(),
+            writer: BackupWriter::of(vec![range.clone()]),
             listing: Listing::new(client, Get { at, ..Get::of(range) }, options),
             page: Vec::new(),
             stage: BackupStage::Keys,
             revision: at,
             revisions: BTreeMap::new(),
             age_ms: None,
-            writer: BackupWriter::default(),
             is_plain: false,
             has_users: false,
             settings: None,
@@ -440,7 +442,9 @@ mod tests {
         writer.begin(&as_of, &Provenance::default(), Ttls::new());
         writer.end();
         let lines = writer.take_lines();
-        assert!(lines.starts_with(br#"{"quorate_backup":2,"revisions":{"1":9,"3":4},"#));
+        assert!(
+            lines.starts_with(br#"{"quorate_backup":2,"ranges":[],"revisions":{"1":9,"3":4},"#)
+        );
         let mut reader = BackupReader::new(&lines[..]);
         assert!(reader.next_key().unwrap().is_none());
         assert_eq!((reader.as_of().highest(), reader.as_of()), (Revision(9), as_of));

@@ -32,6 +32,8 @@ pub struct BackupReader<R> {
     keys: u64,
     settings: Option<Settings>,
     missing: Vec<Range>,
+    /// `None` in a backup of an earlier release.
+    ranges: Option<Vec<Range>>,
 }
 
 /// A key of a backup.
@@ -80,6 +82,7 @@ impl<R: BufRead> BackupReader<R> {
             keys: 0,
             settings: None,
             missing: Vec::new(),
+            ranges: None,
         }
     }
 
@@ -108,6 +111,9 @@ impl<R: BufRead> BackupReader<R> {
                 let missing =
                     fields["unavailable"].as_array().into_iter().flatten().map(take_range);
                 self.missing = missing.collect::<Option<_>>().ok_or(BadBackup::Foreign)?;
+                self.ranges = fields["ranges"]
+                    .as_array()
+                    .and_then(|all| all.iter().map(take_range).collect());
                 self.provenance = provenance_of(&fields["source"]).unwrap_or_default();
                 self.checksum = crc32c::crc32c(&text);
                 continue;
@@ -186,6 +192,14 @@ impl<R: BufRead> BackupReader<R> {
     #[must_use]
     pub fn missing(&self) -> &[Range] {
         &self.missing
+    }
+
+    /// Returns whether the backup would have this key if the cluster had had it. Call this after all keys have been read.
+    #[must_use]
+    pub fn covers(&self, key: &Key) -> bool {
+        let contains = |ranges: &[Range]| ranges.iter().any(|it| it.contains(key));
+        // Only a backup of all keys has the settings.
+        self.ranges.as_deref().map_or(self.settings.is_some(), contains) && !contains(&self.missing)
     }
 
     /// Returns the settings, if the backup has them. Call this after all keys have been read.

@@ -33,6 +33,8 @@ pub struct BackupWriter {
     pub(super) ttls: Ttls,
     /// The ranges that a partial backup lacks.
     pub(super) missing: Vec<Range>,
+    /// The ranges whose keys the backup was meant to have.
+    ranges: Vec<Range>,
 }
 
 #[derive(Serialize)]
@@ -41,6 +43,7 @@ struct FirstLine<'a> {
     #[serde(flatten)]
     as_of: Json,
     /// These names sort after `quorate_backup`, with which a backup must start.
+    ranges: Vec<RangeFields<'a>>,
     source: SourceJson,
     #[serde(rename = "unavailable", skip_serializing_if = "Vec::is_empty")]
     missing: Vec<RangeFields<'a>>,
@@ -72,6 +75,12 @@ struct LastLine {
 }
 
 impl BackupWriter {
+    /// Starts a backup of all keys in these ranges.
+    #[must_use]
+    pub fn of(ranges: Vec<Range>) -> Self {
+        Self { ranges, ..Self::default() }
+    }
+
     /// Writes the first line.
     pub fn begin(&mut self, as_of: &AsOf, provenance: &Provenance, ttls: Ttls) {
         self.ttls = ttls;
@@ -85,6 +94,7 @@ impl BackupWriter {
         self.line(&to_json(FirstLine {
             quorate_backup: FORMAT,
             as_of: as_of.json(),
+            ranges: self.ranges.iter().map(RangeFields::of).collect(),
             source,
             missing,
         }));

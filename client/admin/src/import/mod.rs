@@ -283,6 +283,9 @@ impl Import<'_> {
             let differs = |put: &&Put| {
                 existing.get(&put.key).is_some_and(|it| Some(&it.value) != put.value.as_ref())
             };
+            for put in puts.iter().filter(|_| self.existing == Existing::Keep) {
+                self.progress.message(&format!("would create {}", put.key));
+            }
             for put in puts.iter().filter(differs) {
                 counts.changed += 1;
                 self.progress.message(&format!("would overwrite {}", put.key));
