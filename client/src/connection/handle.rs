@@ -96,7 +96,9 @@ impl Connection {
         if theirs == ours || theirs == ClusterId::default() {
             return None;
         }
-        let found = identify_all(self.0.links.given(), self.0.links.credentials()).await;
+        let credentials =
+            Credentials { reads_observer: true, ..self.0.links.credentials().clone() };
+        let found = identify_all(self.0.links.given(), &credentials).await;
         // This connection follows a successor by itself.
         let is_related = |(_, it): &(String, Identity)| it.lineage.succeeds(ours);
         (!found.iter().any(is_related) && self.0.links.cluster() == ours).then_some(fresh)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_protocol::access::{Denial, Name};
 use quorate_protocol::ids::{ClusterId, NodeId};
+use quorate_protocol::lineage::Lineage;
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryClient;
 use quorate_transport::dial::keeper::identify_all;
@@ -51,6 +52,8 @@ pub struct Links {
     own_node: Option<Arc<dyn OwnNode>>,
     /// False for the addresses in a shard map, and in a gateway, which restarts with its machine.
     follows_successors: bool,
+    /// An address of each cluster that has answered before the client chose one.
+    candidates: Mutex<BTreeMap<ClusterId, String>>,
     routes: Arc<Routes>,
     processes: Mutex<BTreeMap<Address, Arc<Process>>>,
 }
@@ -103,6 +106,7 @@ impl Links {
             home,
             own_node,
             follows_successors,
+            candidates: Mutex::default(),
             routes,
             processes: Mutex::default(),
         }
@@ -124,6 +128,7 @@ impl Links {
             home: None,
             own_node: None,
             follows_successors: false,
+            candidates: Mutex::default(),
             routes: Arc::new(self.routes.for_shard(cluster)),
             processes: Mutex::default(),
         }
@@ -226,13 +231,17 @@ impl Links {
                 let cluster =
                     own.and(self.home.as_ref()).map_or_else(|| self.cluster(), KnownCluster::id);
                 let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
-                info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
+                info.map(|info| FindAnswer { cluster, is_node: true, info, lineages: Vec::new() })
+                    .map_err(unwrap_error)
             }
         };
         if matches!(found, Err(CallError::Rejected(ConnectError::Rejected(_))))
             && let Some(successor) = self.successor_at(address).await
         {
-            return Err(Failure::Succeeded(successor));
+            return Err(successor);
+        }
+        if let Ok(found) = &mut found {
+            found.lineages = self.lineages_beside(address, found.cluster).await;
         }
         // A gateway serves only the cluster of its own node, even if an outdated address answers for another one first.
         if let (Ok(found), Some(home)) = (&mut found, &self.home)
@@ -256,15 +265,41 @@ impl Links {
         failure_of(error)
     }
 
-    /// Returns the cluster at a given address, if it is a successor of ours.
-    async fn successor_at(&self, address: &str) -> Option<ClusterId> {
+    /// Notes that a cluster has answered. Returns [`FindAnswer::lineages`].
+    async fn lineages_beside(
+        &self,
+        address: &str,
+        cluster: ClusterId,
+    ) -> Vec<(ClusterId, Lineage)> {
+        let none = ClusterId::default();
+        if !self.follows_successors || self.cluster() != none || cluster == none {
+            return Vec::new();
+        }
+        let addresses = {
+            let mut candidates = self.candidates.lock();
+            candidates.insert(cluster, address.to_owned());
+            Vec::from_iter(candidates.values().filter(|_| candidates.len() > 1).cloned())
+        };
+        let found = identify_all(addresses, &self.credentials).await;
+        found.into_iter().map(|(_, it)| (it.disk.cluster, it.lineage)).collect()
+    }
+
+    /// Returns [`Failure::Succeeded`] if the cluster at a given address is a successor of ours.
+    async fn successor_at(&self, address: &str) -> Option<Failure> {
         let ours = self.cluster();
         let is_given = self.given.iter().any(|given| **given == *address);
         if !self.follows_successors || !is_given || ours == ClusterId::default() {
             return None;
         }
-        let (_, theirs) = identify_all([address], &self.credentials).await.pop()?;
-        theirs.lineage.succeeds(ours).then_some(theirs.disk.cluster)
+        let (theirs, named) = match identify_all([address], &self.credentials).await.pop() {
+            Some((_, theirs)) => (theirs.clone(), theirs.lineage.machines),
+            // An observer is believed only while no machine of our cluster answers.
+            None => {
+                let credentials = Credentials { reads_observer: true, ..self.credentials.clone() };
+                (identify_all([address], &credentials).await.pop()?.1, Vec::new())
+            }
+        };
+        theirs.lineage.succeeds(ours).then_some(Failure::Succeeded(theirs.disk.cluster, named))
     }
 
     /// Starts a probe of a node, unless one is running or has just finished. If the probe gets no response at all, the
@@ -399,13 +434,14 @@ impl Discovery {
                 info => {
                     let info = info?;
                     let cluster = peer_cluster(&self.server, &self.server_cluster);
-                    return Ok(FindAnswer { cluster, is_node: false, info });
+                    return Ok(FindAnswer { cluster, is_node: false, info, lineages: Vec::new() });
                 }
             }
         }
         let node = KvClient::from(self.node.clone());
         let info = node.coordinator(until(deadline)).await.map_err(unwrap_error::<CallError>)?;
         Ok(FindAnswer {
+            lineages: Vec::new(),
             cluster: peer_cluster(&self.node, &self.node_cluster),
             is_node: true,
             info,

@@ -9,7 +9,8 @@
 //! at once, and while requests wait, those who have responded are asked again.
 //!
 //! The first round that gets a response fixes the cluster id. From then on, responses from other clusters are ignored,
-//! unless a successor answers at a given address, and our own cluster answers at none.
+//! unless a successor answers at a given address, and our own cluster answers at none or was named in that recovery.
+//! Otherwise the successor may be a test. A client without a cluster then refuses both.
 //!
 //! An observer reports itself as the only node and as the coordinator, so its clients need no route to the cluster.
 
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::view::node_beside;
 
 use super::message::{Address, Effect, Failure, FindAnswer};
 use crate::error::ConnectError;
@@ -356,6 +358,7 @@ impl Discovery {
         self.ask_timeout = timeout.clamp(ASK_TIMEOUT_MIN, ASK_TIMEOUT_MAX);
 
         if self.cluster.is_none() {
+            reject_predecessors(&mut answers, &mut failures);
             self.cluster = self.choose_cluster(&answers);
             effects.extend(self.cluster.map(Effect::Identify));
         }
@@ -390,12 +393,12 @@ impl Discovery {
         answers: &BTreeMap<Address, FindAnswer>,
         failures: &BTreeMap<Address, Failure>,
     ) -> Option<ClusterId> {
-        let mut of_given = self.given.iter().filter_map(|address| answers.get(address));
-        if of_given.any(|found| Some(found.cluster) == self.cluster) {
-            return None;
-        }
+        let ours = answers.iter().filter(|(_, found)| Some(found.cluster) == self.cluster);
+        let answers_here = ours.clone().any(|(address, _)| self.given.contains(address));
         failures.values().find_map(|failure| match failure {
-            Failure::Succeeded(successor) => Some(*successor),
+            Failure::Succeeded(successor, named) => {
+                (!answers_here || ours.clone().any(|it| is_named(it, named))).then_some(*successor)
+            }
             _ => None,
         })
     }
@@ -475,6 +478,41 @@ impl Discovery {
             }
             (None, Some(_)) if self.is_doubted => self.target = None,
             (None, _) => {}
+        }
+    }
+}
+
+/// Returns whether a recovery has named the machine at this address, or another machine of its cluster.
+fn is_named((address, found): (&Address, &FindAnswer), named: &[String]) -> bool {
+    let is_node = |at: &String| found.info.nodes.iter().any(|(_, node)| node == at);
+    named.iter().any(|at| {
+        **at == **address || is_node(at) || node_beside(at).is_some_and(|it| is_node(&it))
+    })
+}
+
+/// Turns the answers of each cluster whose successor has answered too into failures. If the successor may be a test,
+/// does the same with all other answers.
+fn reject_predecessors(
+    answers: &mut BTreeMap<Address, FindAnswer>,
+    failures: &mut BTreeMap<Address, Failure>,
+) {
+    let lineages: BTreeMap<_, _> = answers.values().flat_map(|it| it.lineages.clone()).collect();
+    for (successor, lineage) in lineages {
+        // An observer shows that its cluster runs only while it follows that cluster.
+        let is_running = |it: &FindAnswer| !is_observer(it) || !it.info.electing;
+        let is_old = |it: &FindAnswer| is_running(it) && lineage.succeeds(it.cluster);
+        let Some(old) = answers.values().find(|it| is_old(it)).map(|it| it.cluster) else {
+            continue;
+        };
+        let was_named =
+            answers.iter().any(|it| it.1.cluster == old && is_named(it, &lineage.machines));
+        for (address, found) in answers.extract_if(.., |_, it| !was_named || is_old(it)) {
+            let why = format!(
+                "{address} belongs to cluster {}, and cluster {successor} was recovered from cluster {old}; give only \
+                 the addresses of the one that you mean",
+                found.cluster
+            );
+            failures.insert(address, Failure::Rejected(why));
         }
     }
 }

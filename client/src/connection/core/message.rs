@@ -6,6 +6,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClusterId;
+use quorate_protocol::lineage::Lineage;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Refused, Timing};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::time::{Millis, Moment};
@@ -139,13 +140,16 @@ pub struct FindAnswer {
     pub cluster: ClusterId,
     pub is_node: bool,
     pub info: CoordinatorInfo,
+    /// The lineages of the clusters that have answered so far, if the client has none yet and they are several.
+    pub lineages: Vec<(ClusterId, Lineage)>,
 }
 
 /// The reason why a call got no response. The strings are for display only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// A given address belongs to this successor of our cluster. Only discovery fails this way.
-    Succeeded(ClusterId),
+    /// A given address belongs to this successor of our cluster, whose recovery has named these addresses. Only discovery
+    /// fails this way.
+    Succeeded(ClusterId, Vec<String>),
     /// The request was not sent, because no connection was made in time.
     Silent(String),
     /// The request was not sent, for another reason that may be temporary.
@@ -179,7 +183,7 @@ impl Failure {
             | Self::TimedOut(why)
             | Self::Lost(why) => why.clone(),
             Self::Refused(refused) => refused.to_string(),
-            Self::Succeeded(cluster) => format!("cluster {cluster} has replaced this one"),
+            Self::Succeeded(cluster, _) => format!("cluster {cluster} has replaced this one"),
         }
     }
 }

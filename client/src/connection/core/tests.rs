@@ -8,6 +8,8 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 
+use quorate_protocol::lineage::{Lineage, Predecessor};
+
 use super::*;
 use crate::error::{ConnectError, Error};
 
@@ -122,7 +124,7 @@ fn machine(cluster: u128, addresses: &[&str]) -> FindAnswer {
     let nodes: Vec<_> = nodes.collect();
     let coordinator = nodes.first().cloned();
     let info = CoordinatorInfo { coordinator, epoch: Epoch(1), electing: false, nodes };
-    FindAnswer { cluster: ClusterId(cluster), is_node: true, info }
+    FindAnswer { cluster: ClusterId(cluster), is_node: true, info, lineages: Vec::new() }
 }
 
 fn observer(cluster: u128) -> FindAnswer {
@@ -130,7 +132,7 @@ fn observer(cluster: u128) -> FindAnswer {
     let coordinator = Some(me.clone());
     let nodes = vec![me];
     let info = CoordinatorInfo { coordinator, epoch: Epoch(9), electing: false, nodes };
-    FindAnswer { cluster: ClusterId(cluster), is_node: true, info }
+    FindAnswer { cluster: ClusterId(cluster), is_node: true, info, lineages: Vec::new() }
 }
 
 fn write(delivery: Delivery) -> Request {
@@ -148,6 +150,31 @@ fn of_two_shards_the_first_address_decides() {
     assert_eq!(shell.identified(), Some(ClusterId(1)));
     assert_eq!(shell.call().unwrap().1, "z:2");
     assert_eq!(shell.core.nodes().len(), 1);
+}
+
+#[test]
+fn a_client_that_reaches_a_cluster_and_its_successor_follows_only_if_the_recovery_named_the_old_one()
+ {
+    for (named, is_followed) in [("old:1", true), ("other:1", false)] {
+        let mut lineage = Lineage { machines: vec![named.to_owned()], ..Lineage::default() };
+        lineage.add(Predecessor { cluster: ClusterId(1), ..Predecessor::default() });
+        let successor = Failure::Succeeded(ClusterId(2), lineage.machines.clone());
+
+        let mut new = Shell::new(&["old:2", "new:2"]);
+        new.begin(Request::Token);
+        new.found("old:2", Ok(machine(1, &["old:2"])));
+        new.found(
+            "new:2",
+            Ok(FindAnswer { lineages: vec![(ClusterId(2), lineage)], ..machine(2, &["new:2"]) }),
+        );
+        assert_eq!(new.identified(), is_followed.then_some(ClusterId(2)));
+
+        let mut running = Shell::new(&["old:2", "new:2"]);
+        running.begin(Request::Token);
+        running.found("old:2", Ok(machine(1, &["old:2"])));
+        running.found("new:2", Err(successor));
+        assert_eq!(running.call().is_none(), is_followed);
+    }
 }
 
 #[test]

@@ -299,7 +299,7 @@ impl World {
                     && self.connections[client].cluster != Some(self.plan.cluster);
                 let outcome = outcome.map_err(|error| match error {
                     CommandError::OtherCluster if is_successor => {
-                        Failure::Succeeded(self.plan.cluster)
+                        Failure::Succeeded(self.plan.cluster, Vec::new())
                     }
                     error => failure(error, true),
                 });
@@ -315,7 +315,12 @@ impl World {
             let RegistryResponse::Coordinator(info) = *response else {
                 return Err(Failure::NotSent("no server leads".to_owned()));
             };
-            return Ok(FindAnswer { cluster: self.plan.cluster, is_node: false, info });
+            return Ok(FindAnswer {
+                cluster: self.plan.cluster,
+                is_node: false,
+                info,
+                lineages: Vec::new(),
+            });
         }
         let KvResponse::Coordinator(info) = kv_response(response) else {
             unreachable!("a node always says who coordinates")
@@ -324,7 +329,7 @@ impl World {
             Endpoint::Host(host) if self.hosts[&host].node().is_none() => ClusterId::default(),
             _ => self.cluster_at(from).unwrap_or_default(),
         };
-        Ok(FindAnswer { cluster, is_node: true, info })
+        Ok(FindAnswer { cluster, is_node: true, info, lineages: Vec::new() })
     }
 
     /// Sometimes tells a node that a change is committed.
