@@ -211,8 +211,11 @@ fn a_time_is_refused_if_a_clock_has_gone_back_past_it() {
     one.expect(&format!("export - --from URL --at {revision}"), 0, "early");
     // The snapshot is from a slow clock, if a segment before it has a later time.
     let earlier = last.with_file_name(format!("{:020}-1-{}-0", 0, time.as_millisecond() + 1));
-    fs::rename(last.with_file_name(parts.join("-")), earlier).unwrap();
+    fs::rename(last.with_file_name(parts.join("-")), &earlier).unwrap();
     one.expect(&format!("export - --from URL --at {time}"), 3, "clock was wrong");
+    // That segment is from a fast clock, if the bucket has stored it before the wanted time.
+    fs::File::open(earlier).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    one.expect(&format!("export - --from URL --at {time}"), 0, "early");
 }
 
 #[test]

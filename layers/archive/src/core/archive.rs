@@ -175,6 +175,11 @@ impl<B: Bucket> Archive<B> {
         self.download(vec![*object], 1).open(object).await.map(|(head, _)| head)
     }
 
+    /// Returns the addresses that the nodes of a cluster had last.
+    pub async fn machines_of(&self, cluster: ClusterId) -> Result<Vec<String>, Error> {
+        Ok(self.head_of(cluster).await?.map(|head| head.machines).unwrap_or_default())
+    }
+
     /// Returns the head of the newest object of a cluster.
     pub(super) async fn head_of(&self, cluster: ClusterId) -> Result<Option<Head>, Error> {
         let mut objects = self.snapshots(cluster).await?;

@@ -106,22 +106,34 @@ impl<B: Bucket> Archive<B> {
         let first = |folder: &Folder| folder.objects().next().map(|it| it.name);
         let has_begun = |folder: &Folder| first(folder).is_some_and(|it| until.includes(&it));
         let (mut replaced, mut superseded) = (Vec::new(), Vec::new());
+        let mut unreadable = Vec::new();
         for successor in folders.iter().filter(|_| folders.len() > 1) {
             let objects = [&successor.segments[..], &successor.snapshots].concat();
             let head = match self.newest_head(&objects).await {
                 // The key may have changed with a recovery.
                 Err(Error::WrongKey | Error::NotEncrypted | Error::OtherRelease) => None,
-                other => other?,
+                Err(error) => {
+                    unreadable.push((successor.cluster, error));
+                    None
+                }
+                Ok(head) => head,
             };
             let Some((_, head)) = head else { continue };
             let lineage = head.settings.lineage;
             for earlier in folders.iter().filter(|it| lineage.succeeds(it.cluster)) {
                 if !has_begun(successor) {
                     replaced.push(earlier.cluster);
-                } else if lineage.has_replaced(earlier.cluster, earlier.last_revision()) {
+                } else if lineage.has_replaced(earlier.cluster, earlier.last_revision())
+                    && !has_outlived(earlier, successor)
+                {
                     superseded.push(earlier.cluster);
                 }
             }
+        }
+        // The folder of a predecessor may be in cold storage. Its successor lists all earlier clusters too.
+        unreadable.retain(|(it, _)| !superseded.contains(it) && !replaced.contains(it));
+        if let Some((_, error)) = unreadable.pop() {
+            return Err(error);
         }
         let oldest = folders.first().and_then(first);
         folders.retain(|it| has_begun(it) && !superseded.contains(&it.cluster));
@@ -133,6 +145,15 @@ impl<B: Bucket> Archive<B> {
         }
         Ok(folders)
     }
+}
+
+/// Returns whether a cluster has still uploaded after its successor began, which is then probably a test. Both the
+/// machines' clocks and the bucket's must say so, because a clock can be wrong, and a copy of the bucket has new times.
+fn has_outlived(earlier: &Folder, successor: &Folder) -> bool {
+    let first = successor.snapshots.first();
+    first.is_some_and(|first| {
+        earlier.objects().any(|it| it.name.time > first.name.time && it.modified > first.modified)
+    })
 }
 
 impl<'a, B: Bucket> Replay<'a, B> {
@@ -163,7 +184,10 @@ impl<'a, B: Bucket> Replay<'a, B> {
             restored.is_before_gap || (restored.is_end && self.folder.is_replaced);
         let is_out_of_order = |it: &Object| match until.includes(&it.name) {
             true => it.name.index > restored.store.applied().index,
-            false => it.name.index < base,
+            // If the bucket had the segment before that time, only the segment's own time is wrong.
+            false => {
+                it.name.index < base && !until.includes(&Name { time: it.modified, ..it.name })
+            }
         };
         match until {
             Until::Time(_) if may_lack_entries => Err(Error::Gap(restored.point())),

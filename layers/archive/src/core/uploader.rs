@@ -1,7 +1,7 @@
 //! Keeps the archive up to date, while the node of this machine is the coordinator.
 //!
 //! The uploader keeps no entries of its own. Once in each interval, it streams the new entries from the node's log to the
-//! bucket. When it starts, after each error, and every few minutes, it looks at the archive to decide how to continue:
+//! bucket. When it starts, after each error, and every minute, it looks at the archive to decide how to continue:
 //!
 //! * If the log has the archive's last entry, the next segment follows that entry.
 //! * If the log has dropped that entry, or an object is lost or damaged, the uploader starts with a new snapshot.
@@ -41,9 +41,6 @@ const RETRY_MAX: Millis = Millis(16_000);
 /// The node keeps its log for the archive only if it is asked this often.
 const REMINDER_INTERVAL: Millis = Millis(10_000);
 
-/// Even an idle cluster looks at its archive this often, because objects can disappear without any write.
-const IDLE_CHECK_INTERVAL: Millis = Millis(3_600_000);
-
 /// The timing of an uploader.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
@@ -51,8 +48,8 @@ pub struct Schedule {
     pub interval: Millis,
     /// The period of retention.
     pub keep: Millis,
-    /// The uploader looks at the archive this often, unless nothing has changed. A snapshot or a check that has
-    /// failed is not repeated sooner either.
+    /// The uploader looks at the archive this often, because objects can disappear without any write. A snapshot or a
+    /// check that has failed is not repeated sooner either.
     pub check_interval: Millis,
     /// A snapshot is due when the segments since the last one are larger than it, and larger than this.
     pub bytes_min: u64,
@@ -67,7 +64,7 @@ impl Schedule {
         Self {
             interval,
             keep,
-            check_interval: interval.times(60).min(Millis(300_000)),
+            check_interval: interval.times(60).min(Millis(60_000)),
             bytes_min: 16 << 20,
             segments_max: 3_600,
             age_max: keep.min(Millis(24 * 3_600_000)),
@@ -82,8 +79,9 @@ struct Tail {
     settings_version: u64,
     /// When the uploader last looked at the archive. This is the wall clock, which jumps if a virtual machine is resumed.
     checked_at: Timestamp,
-    /// Whether that look found no problem, and nothing was uploaded since. The next look then waits for a write, or an hour.
-    is_settled: bool,
+    /// Whether that look found a cluster that is no predecessor, and nothing was uploaded since. Even an idle cluster then
+    /// uploads a segment, so that a test restore does not pass for its successor.
+    is_contested: bool,
     /// The time and the length of the last snapshot.
     snapshot: (Timestamp, u64),
     /// The number and the total length of the segments since then.
@@ -183,10 +181,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             None => self.resume(None).await?,
         };
         let unchecked = Millis(self.host.clock().0.abs_diff(tail.checked_at.0));
-        let may_rest = tail.is_settled && unchecked < IDLE_CHECK_INTERVAL;
-        if unchecked >= self.schedule.check_interval
-            && (!may_rest || self.is_behind(&tail, self.position().await?))
-        {
+        if unchecked >= self.schedule.check_interval {
             tail = self.resume(Some(tail.end)).await?;
         }
         let mut asked_at = self.host.now();
@@ -211,7 +206,8 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
     }
 
     fn is_behind(&self, tail: &Tail, position: Position) -> bool {
-        position.applied != tail.end.position.applied
+        tail.is_contested
+            || position.applied != tail.end.position.applied
             || self.host.settings().version > tail.settings_version
     }
 
@@ -254,7 +250,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             return self.start_again(None).await;
         };
         // A cluster that has a folder keeps uploading, because its own writes need a copy too.
-        let is_settled = is_listed && neighbours.is_ok();
+        let is_contested = matches!(neighbours, Err(Error::OtherCluster(_)));
         self.host.report(Event::Ended(Job::Neighbours, neighbours));
         let comparison = match known {
             Some(known) if known == head.end => Comparison::Same,
@@ -281,7 +277,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             end: head.end,
             settings_version: head.settings.version,
             checked_at,
-            is_settled,
+            is_contested,
             snapshot: (base.name.time, base.bytes),
             segments: (chain.len(), chain.iter().map(|it| it.bytes).fold(0, u64::saturating_add)),
         })
@@ -418,7 +414,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
                 end: head.end,
                 settings_version: head.settings.version,
                 checked_at: self.host.clock(),
-                is_settled: false,
+                is_contested: false,
                 snapshot: (name.time, bytes),
                 segments: (0, 0),
             };
@@ -454,7 +450,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
             end: head.end,
             settings_version: head.settings.version,
             segments,
-            is_settled: false,
+            is_contested: false,
             ..tail
         })
     }
