@@ -29,6 +29,8 @@ const PRINTED_BYTES_MAX: usize = 1 << 20;
 
 const INSPECTIONS_MAX: usize = 3;
 
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+
 /// The bounds of the time without a segment after which a cluster counts as silent.
 const SILENCE_MIN: Millis = Millis(2_000);
 const SILENCE_MAX: Millis = Millis(12_000);
@@ -77,6 +79,22 @@ fn failure(address: &Address, error: &Error) -> Failure {
     }
 }
 
+/// Explains a revision that is probably a Unix time, in seconds or milliseconds.
+fn failure_at(address: &Address, error: &Error, until: Until) -> Failure {
+    let is_time = |ms: u64| ms.abs_diff(now_ms()) < YEAR_MS;
+    match (error, until) {
+        (
+            Error::Gap(_) | Error::Skipped | Error::TooEarly(_),
+            Until::Revision(Revision(number)),
+        ) if is_time(number) || is_time(number.saturating_mul(1_000)) => {
+            progress("");
+            Failure::usage(format!("{address} has no revision {number}"))
+                .hint("--at takes a bare number for a revision. Give a time as 2030-01-31T14:30:00Z, or as '10m ago'")
+        }
+        _ => failure(address, error),
+    }
+}
+
 impl Reader {
     pub(crate) async fn open(address: &str, key: &KeyArgs) -> Result<Self, Failure> {
         let address: Address = address.parse().map_err(Failure::usage)?;
@@ -103,6 +121,44 @@ impl Reader {
         self.folders.iter().map(|it| (it.cluster, it.last_revision()))
     }
 
+    /// Describes each folder that is not among these.
+    pub(crate) fn describe_others(&self, known: &[Folder]) -> Vec<String> {
+        let others =
+            self.folders.iter().filter(|it| known.iter().all(|known| known.cluster != it.cluster));
+        let describe = |folder: &Folder| {
+            let last = folder.objects().map(|it| it.name.time).max().unwrap_or_default();
+            format!("{}, up to {}", self.name_of(folder), time::local(last))
+        };
+        others.map(describe).collect()
+    }
+
+    /// Returns whether a cluster in the archive had a node at one of these addresses.
+    pub(crate) async fn has_any_machine(&self, nodes: &[String]) -> bool {
+        for folder in self.folders.iter().rev() {
+            let machines = self.archive.machines_of(folder.cluster).await.unwrap_or_default();
+            if machines.iter().any(|it| nodes.contains(it)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether the command can go on without a folder that it cannot read, because a later cluster has replaced
+    /// that one. Prints a warning if so.
+    async fn may_skip(&self, folder: &Folder, error: &Error) -> bool {
+        let is_replaced = self
+            .current(Until::End)
+            .await
+            .is_ok_and(|all| all.iter().all(|it| it.cluster != folder.cluster));
+        if is_replaced {
+            print_message(&format!(
+                "warning: skipping the replaced cluster {}: {error}",
+                self.name_of(folder)
+            ));
+        }
+        is_replaced
+    }
+
     fn expect_folders(&self) -> Result<&[Folder], Failure> {
         match self.is_empty() {
             true => Err(Failure::refused(format!(
@@ -122,7 +178,7 @@ impl Reader {
     pub(crate) async fn current(&self, until: Until) -> Result<Vec<Folder>, Failure> {
         let current = self.archive.current(self.expect_folders()?.to_vec(), until).await;
         progress("");
-        current.map_err(|error| failure(&self.address, &error))
+        current.map_err(|error| failure_at(&self.address, &error, until))
     }
 
     /// Like [`current`](Self::current), but the operator must choose between several.
@@ -171,7 +227,7 @@ impl Reader {
         let restored = replay.restore(until).await;
         progress("");
         replay.damage.iter().for_each(|it| print_message(&format!("warning: {it}")));
-        let restored = restored.map_err(|error| failure(&address, &error))?;
+        let restored = restored.map_err(|error| failure_at(&address, &error, until))?;
         let end = shown(restored.point());
         if restored.is_before_gap && until == Until::End {
             print_message(&format!(
@@ -195,6 +251,11 @@ impl Reader {
         let (mut gaps, mut damaged) = (0, 0);
         for folder in self.expect_folders()? {
             let inspected = self.inspect(folder.clone()).await;
+            if let Err(error) = &inspected
+                && self.may_skip(folder, error).await
+            {
+                continue;
+            }
             let (found, damage) =
                 inspected.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
             progress("");
@@ -246,6 +307,11 @@ impl Reader {
             progress("");
             printed?;
             replay.damage.iter().for_each(|it| print_message(&format!("warning: {it}")));
+            if let Err(error) = &found
+                && self.may_skip(folder, error).await
+            {
+                continue;
+            }
             let found = found.map_err(|error| failure(&self.address.of(folder.cluster), &error))?;
             if found.spans.is_empty() {
                 return Err(failure(&self.address.of(folder.cluster), &Error::NoSnapshot));

@@ -98,7 +98,7 @@ impl Machine {
             log_segment_bytes: self.node.log_segment_bytes,
             alphanumeric: self.alphanumeric,
         };
-        let keeper = Keeper::start(&process, home, roles)?;
+        let keeper = Keeper::start(&process, &port, home, roles)?;
         let cluster = keeper.addresses();
         // List the machine's own server first, because it knows the leader even if the list is outdated.
         let mut servers = vec![address.clone()];
@@ -196,7 +196,7 @@ fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Err
     }
     Err(Error::Config(format!(
         "{} contains a node's data, but a witness stores no data; start without --witness, or \
-         first run `quorate machine remove {}` and empty the directory",
+         first run `quorate machine remove {}` and move the directory aside",
         data.display(),
         config.address
     )))

@@ -130,6 +130,7 @@ pub(crate) fn run(
         may_be_shard: added.may_be_shard || is_observer,
         relay,
         keeper: Some(keeper.inbox()),
+        retired: keeper.retired_for_reports(),
         archive,
     };
     let is_leaving = keeper.is_leaving();

@@ -47,7 +47,7 @@ impl Server {
             alphanumeric,
             ..Roles::default()
         };
-        let keeper = Keeper::start(&process, home, roles)?;
+        let keeper = Keeper::start(&process, &port, home, roles)?;
         let cluster = keeper.addresses();
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
         let relay =
@@ -114,7 +114,7 @@ impl Node {
             log_segment_bytes: node.log_segment_bytes,
             ..Roles::default()
         };
-        let keeper = Keeper::start(&process, home, roles)?;
+        let keeper = Keeper::start(&process, &port, home, roles)?;
         let servers = keeper.addresses();
         let relay =
             relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
@@ -158,7 +158,7 @@ impl Observer {
         let roles = Roles { configured: machines.clone(), ..Roles::default() };
         let placement = NodePlacement {
             cluster: KnownCluster::with_credentials(Credentials::machine(process.tls())),
-            keeper: Keeper::start(&process, home, roles)?,
+            keeper: Keeper::start(&process, &port, home, roles)?,
             is_observer: true,
             address: port.bound.to_string(),
             public_address: advertised(public.as_deref(), port.bound.port())?,

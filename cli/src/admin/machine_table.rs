@@ -14,6 +14,9 @@ use quorate_cli_io::output::table;
 /// The state shown for a machine that does not respond. It is not used if this client's network may be at fault.
 const DOWN: &str = "down";
 
+/// The state shown if a process answers, but for example belongs to another cluster. A finding says why.
+const REJECTS: &str = "rejects connections";
+
 /// One machine.
 pub(super) struct Row {
     node: Option<NodeId>,
@@ -53,6 +56,9 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
     for member in registry_members(health) {
         if !has_row(&rows, &member.address) {
             let state = match (member.heard, member.votes) {
+                (false, _) if health.obstacle_at(&member.address) == Some(Obstacle::Rejected) => {
+                    REJECTS
+                }
                 (false, _) => DOWN,
                 (true, false) => "joining",
                 (true, true) => "up",
@@ -103,6 +109,7 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
             return Row { state: "joining", notes, ..row };
         }
         let state = match report.node.map(|node| health.reach(node)) {
+            _ if health.obstacle_at(&report.address) == Some(Obstacle::Rejected) => REJECTS,
             Some(Reach::Unreachable) => "unreachable from here",
             Some(Reach::Unknown) => "unknown",
             _ => DOWN,

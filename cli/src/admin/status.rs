@@ -240,6 +240,7 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
     let Some(state) = health.newest_state() else { return String::new() };
     let parts = state.memory.parts().map(|(name, bytes)| format!("{name} {}", size(bytes)));
     let mut lines = vec![
+        format!("data    revision {}", state.revision),
         format!("memory  {}", parts.join(", ")),
         format!("access  control is {}", if state.access_is_on { "on" } else { "off" }),
     ];

@@ -167,7 +167,8 @@ pub(crate) struct Recover {
     /// Show the plan, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Only delete the data that earlier recoveries have set aside on these machines
+    /// Only delete the data that earlier recoveries have set aside on these machines, if the cluster is known to contain it.
+    /// To delete other data, give its ADDRESS/retired/NAME instead of a machine
     #[arg(long, conflicts_with_all = ["from", "at", "force", "dry_run"])]
     pub(crate) delete_retired: bool,
     /// Do not ask for confirmation

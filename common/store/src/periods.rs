@@ -1,7 +1,8 @@
 //! Identifies the history that has led to a state, even after the log has dropped it.
 //!
 //! A period begins with each new epoch, and after each long pause. A cluster whose disks were rolled back uses the ids of
-//! lost entries again, but in a period that has begun at another time. The archive detects a rollback that way.
+//! lost entries again, but in a period that has begun at another time. The archive and the keeper of retired data detect a
+//! rollback that way.
 
 use std::collections::VecDeque;
 
@@ -32,6 +33,10 @@ impl Periods {
             self.recent.drain(..self.recent.len().saturating_sub(PERIODS_MAX - 1));
             self.recent.push_back(Period { first: entry, time });
         }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Period> {
+        self.recent.iter().copied().collect()
     }
 
     pub(crate) fn of(&self, index: Index) -> Option<Period> {

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::access::{AccessChange, Name};
+use quorate_protocol::access::{AccessChange, Name, SystemKey, User, encode};
 use quorate_protocol::command::{Item, Range};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, Index, LeaseId, Revision};
 use quorate_protocol::lineage::SavedPosition;
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::recovery::StateSummary;
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Timestamp};
@@ -15,6 +16,7 @@ use quorate_protocol::time::{Millis, Timestamp};
 use crate::changes::{Changes, Origin};
 use crate::record::{ChangeSeq, Record};
 use crate::sessions::Sessions;
+use crate::users::{revoke, revoke_before};
 use crate::{Lease, Store};
 
 /// Returns the key and the value with which the archive records that all disks of a cluster were rolled back. A successor
@@ -47,7 +49,34 @@ impl Store {
             is_rolled_back: self
                 .items(&Range::Key(rollback_record(cluster).0))
                 .any(|item| is_rollback_record(&item, cluster)),
+            period: self.periods.of(self.applied.index),
         }
+    }
+
+    /// Returns the periods that the state remembers, the newest last. They include those of its predecessors.
+    #[must_use]
+    pub fn periods(&self) -> Vec<Period> {
+        self.periods.all()
+    }
+
+    /// Also revokes the certificates that another state's record of this user revokes. Returns whether that has changed
+    /// anything. The state is unusable until [`start_successor`](Self::start_successor).
+    pub fn keep_revocations(&mut self, name: &Name, other: &User) -> bool {
+        let key = SystemKey::User(name.clone());
+        let before = self.system(&key).unwrap_or_else(User::absent);
+        let mut user = before.clone();
+        revoke_before(&mut user, other.revoked_before);
+        for serial in &other.revoked {
+            if revoke(&mut user, *serial).is_err() {
+                // The list is full, and it is safer to revoke too much.
+                revoke_before(&mut user, Timestamp(serial.issued().0.saturating_add(1)));
+            }
+        }
+        if user != before {
+            let origin = Origin { time: self.changes.newest_time(), user: None };
+            self.set_system(&key.key(), Some(encode(&user)), &origin);
+        }
+        user != before
     }
 
     /// Returns the time of the last change up to a revision, if the history has one.

@@ -64,12 +64,13 @@ impl Store {
         self.revision == Revision(1) && self.shard.is_none() && !was_raised
     }
 
-    /// Whether the state has nothing but what a new cluster may start with: its version, and access control with root.
+    /// Whether the state has nothing but what a new cluster may start with: its version, access control with root, and
+    /// revoked certificates.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let is_initial = |key: Key| match SystemKey::of(&key) {
             Some(SystemKey::StateMachineVersion | SystemKey::Switch) => true,
-            Some(SystemKey::User(name)) => name.is_root(),
+            Some(SystemKey::User(name)) => name.is_root() || self.user(&name).is_none(),
             _ => false,
         };
         self.leases.iter().len() == 0 && self.records.keys(&Range::all()).all(is_initial)
@@ -394,7 +395,7 @@ impl Draft<'_> {
     }
 }
 
-fn revoke(user: &mut User, serial: Serial) -> Result<(), AccessError> {
+pub(crate) fn revoke(user: &mut User, serial: Serial) -> Result<(), AccessError> {
     if serial.issued() < user.revoked_before || user.revoked.contains(&serial) {
         return Ok(());
     }
@@ -407,7 +408,7 @@ fn revoke(user: &mut User, serial: Serial) -> Result<(), AccessError> {
     Ok(())
 }
 
-fn revoke_before(user: &mut User, time: Timestamp) {
+pub(crate) fn revoke_before(user: &mut User, time: Timestamp) {
     user.revoked_before = user.revoked_before.max(time);
     user.revoked.retain(|serial| serial.issued() >= user.revoked_before);
 }

@@ -16,12 +16,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_disk::RETIRED;
-use quorate_node::shell::offline::{self, LocalFiles, SavedState};
-use quorate_node::shell::saved_news;
+use quorate_node::shell::offline::{self, DataFiles as _, LocalFiles, SavedState};
+use quorate_node::shell::{free_bytes, saved_news};
 use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
@@ -29,6 +30,7 @@ use quorate_protocol::rpc::recovery::{AppliedRevision, Disk, Founder, Founding, 
 use quorate_protocol::rpc::source::News;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_protocol::units::size;
 use quorate_server::member::record::Record;
 use quorate_server::shell::state_file::{self, StateFile};
 
@@ -38,6 +40,9 @@ const APPLIED: &str = "applied";
 const SERVERS: &str = "servers";
 const STAGED: &str = "state-";
 const FOUNDING: &str = "founding";
+
+/// The file in the node's directory with the address of its last archive.
+const ARCHIVE: &str = "archive";
 
 /// The roles whose data a directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,6 +126,23 @@ impl Home {
         own.map(|(_, settings)| settings).max_by_key(|settings| settings.version)
     }
 
+    /// Returns the size of the node's files.
+    pub(super) fn node_bytes(&self) -> u64 {
+        let files = LocalFiles(self.node_dir()).list().unwrap_or_default();
+        files.0.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the file that records the node's archive, and its contents.
+    pub(super) fn last_archive(&self) -> (PathBuf, Option<String>) {
+        let file = self.node_dir().join(ARCHIVE);
+        let address = fs::read_to_string(&file).ok();
+        (file, address)
+    }
+
+    pub(super) fn remember_archive(&self, address: &str) -> io::Result<()> {
+        quorate_disk::replace(&self.node_dir(), ARCHIVE, address.as_bytes())
+    }
+
     /// Returns the names in the folder of retired data, sorted.
     fn retired_names(&self) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.retired_dir()) {
@@ -164,6 +186,7 @@ impl Home {
             state,
             is_unreadable,
             settings,
+            lacking: None,
         }
     }
 
@@ -207,6 +230,17 @@ impl Home {
     }
 
     pub(super) fn order_retirement(&self, applied: AppliedRevision) -> io::Result<()> {
+        let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+        let needed = self.node_bytes();
+        if device(&self.node_dir()) != device(&self.dir)
+            && free_bytes(&self.dir).is_some_and(|free| free < 2 * needed)
+        {
+            return Err(io::Error::other(format!(
+                "its node has a file system of its own, so the data must be copied; make room for {} in {}",
+                size(2 * needed),
+                self.dir.display()
+            )));
+        }
         // A disk that was put back from a copy can be retired twice.
         let name = self.disk().name();
         let names =
@@ -286,9 +320,12 @@ impl Home {
                 .filter(|it| it.exists())
                 .collect());
         }
-        let paths = fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.path()));
-        let paths = paths.collect::<io::Result<Vec<_>>>()?;
-        Ok(paths.into_iter().filter(|path| *path != self.retired_dir()).collect())
+        Ok(entries(&self.dir)?.into_iter().filter(|path| *path != self.retired_dir()).collect())
+    }
+
+    /// Returns whether a live path is a directory. Only a role's whole directory may be a link to one.
+    fn is_folder(&self, path: &Path) -> bool {
+        if self.layout == Layout::Machine { path.is_dir() } else { is_real_dir(path) }
     }
 
     fn finish_retirement(&self) -> io::Result<()> {
@@ -296,7 +333,7 @@ impl Home {
             let Some(name) = partial.strip_suffix(PARTIAL) else { continue };
             let to = self.retired_dir().join(&partial);
             for path in self.live()? {
-                fs::rename(&path, to.join(path.file_name().unwrap_or_default()))?;
+                move_into(&path, self.is_folder(&path), &to)?;
             }
             quorate_disk::sync(&to)?;
             quorate_disk::sync(&self.dir)?;
@@ -321,7 +358,7 @@ impl Home {
             self.order_retirement(AppliedRevision::default())?;
             self.finish_retirement()?;
         }
-        self.live()?.iter().try_for_each(|path| remove(path))?;
+        self.live()?.iter().try_for_each(|path| remove(path, self.is_folder(path)))?;
         if let Some((_, disk_id, node)) = founder.node {
             let settings = founding.settings.clone();
             let news = News { cluster: founding.cluster, node, settings, ..News::default() };
@@ -342,6 +379,48 @@ impl Home {
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+fn is_real_dir(path: &Path) -> bool {
+    path.is_dir() && !path.is_symlink()
+}
+
+/// Moves a file or a folder into `dir`, also from another file system. A folder that is a mount point or a link stays
+/// behind, empty. An interrupted move can be repeated.
+fn move_into(path: &Path, is_folder: bool, dir: &Path) -> io::Result<()> {
+    let to = dir.join(path.file_name().unwrap_or_default());
+    let is_linked_folder = is_folder && path.is_symlink();
+    if !is_linked_folder && fs::rename(path, &to).is_ok() {
+        return Ok(());
+    }
+    if is_folder {
+        quorate_disk::make(&to)?;
+        entries(path)?.iter().try_for_each(|entry| move_into(entry, is_real_dir(entry), &to))?;
+        quorate_disk::sync(&to)?;
+    } else if path.is_symlink() {
+        drop(fs::remove_file(&to));
+        symlink(fs::read_link(path)?, &to)?;
+    } else {
+        fs::copy(path, &to)?;
+        File::open(&to)?.sync_all()?;
+    }
+    quorate_disk::sync(dir)?;
+    remove(path, is_folder)
+}
+
+/// Deletes a file or a folder. A folder that is a mount point or a link stays behind, empty.
+fn remove(path: &Path, is_folder: bool) -> io::Result<()> {
+    if !is_folder {
+        return fs::remove_file(path);
+    }
+    entries(path)?.iter().try_for_each(|entry| remove(entry, is_real_dir(entry)))?;
+    quorate_disk::sync(path)?;
+    drop(fs::remove_dir(path));
+    Ok(())
+}
+
+/// Lists a directory, without the folder that a file system keeps for itself.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths =
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| !path.ends_with("lost+found"));
+    Ok(paths)
 }

@@ -1,9 +1,11 @@
 //! The keeper of a process's data directory: answers the recovery service, and retires the data when a successor has
 //! replaced the process's cluster.
 //!
-//! The keeper reads only files, so it works whatever state the server and the node are in. `home` has the files.
+//! The keeper reads only files, so it works whatever state the server and the node are in. `home` has the files, and
+//! `findings` reports on them.
 
 mod home;
+mod findings;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,13 +16,12 @@ use std::time::{Duration, Instant};
 
 use quorate_node::shell::free_bytes;
 use quorate_node::shell::offline::{DataFiles as _, LocalFiles, disk_in};
-use quorate_process::port::is_loopback;
+use quorate_process::port::{Port, is_loopback};
 use quorate_process::{Error, Process, Restart};
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::STATE_MACHINE_VERSION;
-use quorate_protocol::finding::{Finding, kinds};
+use quorate_protocol::finding::Finding;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::lineage::{Kinship, Lineage};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::{
     AppliedRevision, Disk, Founding, Identity, MachineSurvey, RecoveryRequest, RecoveryResponse,
@@ -53,8 +54,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Everybody may ask for the identity, so its files are read at most this often.
 const IDENTIFY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The maximum number of findings about retired data.
-const FINDINGS_MAX: usize = 4;
+/// A retirement reads the state, and the allocator keeps that memory. After a larger state, the process therefore starts
+/// once more, so that `quorate recover` fits into the same container.
+const READ_IN_PLACE_BYTES_MAX: u64 = 32 << 20;
 
 /// The roles and addresses of a process.
 #[derive(Debug, Default)]
@@ -102,6 +104,8 @@ struct KeeperState {
     credentials: Credentials,
     node: OnceLock<OwnNode>,
     retired: Mutex<Vec<Retired>>,
+    watched: Mutex<Vec<Finding>>,
+    reported: watch::Sender<Vec<(String, bool)>>,
     /// Held while the directory is changed.
     orders: Mutex<Orders>,
     is_called: Arc<AtomicBool>,
@@ -112,7 +116,13 @@ struct KeeperState {
 
 impl Keeper {
     /// Carries out the orders of an earlier run, and starts the keeper's thread.
-    pub(crate) fn start(process: &Process, home: Home, roles: Roles) -> Result<Self, Error> {
+    pub(crate) fn start(
+        process: &Process,
+        port: &Port,
+        home: Home,
+        roles: Roles,
+    ) -> Result<Self, Error> {
+        let bytes_before = home.node_bytes();
         let retired = home
             .finish_orders(roles.log_segment_bytes)
             .and_then(|()| home.retired())
@@ -122,6 +132,9 @@ impl Keeper {
                     home.dir.display()
                 ))
             })?;
+        if bytes_before > READ_IN_PLACE_BYTES_MAX && home.node_bytes() == 0 {
+            return Err(Error::Restart(port.bound));
+        }
         if let Some(tls) = process.tls() {
             retired.iter().flat_map(|it| &it.settings).for_each(|it| tls.revoke(&it.revoked));
         }
@@ -133,6 +146,8 @@ impl Keeper {
             credentials: Credentials::machine(process.tls()),
             node: OnceLock::new(),
             retired: Mutex::new(retired),
+            watched: Mutex::default(),
+            reported: watch::Sender::default(),
             orders: Mutex::new(Orders::default()),
             is_called: Arc::default(),
             started: Instant::now(),
@@ -146,6 +161,7 @@ impl Keeper {
                 () = shared.restart.notified() => {}
                 () = shared.serve(calls) => {}
                 () = shared.wait_for_successor() => {}
+                never = shared.keep_watching() => match never {},
             }
             shared.is_leaving.send_replace(true);
             let is_observer = shared.roles.server.is_none() && shared.roles.node.is_none();
@@ -183,42 +199,24 @@ impl Keeper {
         !self.shared.retired.lock().is_empty()
     }
 
-    /// Makes the node report the retired data.
+    /// Makes the node report the keeper's findings.
     pub(crate) fn attach(&self, node: &OwnNode) {
         self.shared.node.get_or_init(|| node.clone());
         let shared = Arc::downgrade(&self.shared);
         node.add_status_hook(move |status| {
-            let Some((shared, cluster)) = shared.upgrade().zip(status.cluster) else { return };
-            let Some(node) = shared.node.get() else { return };
-            let lineage = node.with_standing(|it| it.settings.lineage.clone());
-            let retired = shared.retired.lock();
-            let mut all: Vec<_> =
-                retired.iter().filter_map(|it| finding(it, cluster, &lineage)).collect();
-            all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-            status.findings.extend(all.into_iter().take(FINDINGS_MAX));
+            let Some(shared) = shared.upgrade().filter(|_| status.cluster.is_some()) else {
+                return;
+            };
+            status
+                .findings
+                .extend(shared.node.get().into_iter().flat_map(|it| shared.findings(it)));
         });
     }
-}
 
-fn finding(retired: &Retired, cluster: ClusterId, lineage: &Lineage) -> Option<Finding> {
-    let name = &retired.name;
-    if retired.is_unreadable || retired.state.is_some_and(|state| !state.is_intact) {
-        let what =
-            format!("retired/{name} is damaged, and may have writes that this cluster lacks");
-        return Some(kinds::RETIRED_WRITES.found(what));
+    /// Returns the names of the retired data, and whether the cluster is known to contain each.
+    pub(crate) fn retired_for_reports(&self) -> watch::Receiver<Vec<(String, bool)>> {
+        self.shared.reported.subscribe()
     }
-    let end = retired.state.filter(|state| state.has_writes)?.end;
-    let lacking = match lineage.classify(cluster, end) {
-        Kinship::Same | Kinship::Contained => {
-            return Some(kinds::RETIRED_DATA.found(format!("retired/{name} is no longer needed")));
-        }
-        Kinship::LostAfter(kept) => format!("revisions {} to {}", kept.next(), end.revision),
-        Kinship::Unrelated => format!("revisions up to {}", end.revision),
-    };
-    Some(
-        kinds::RETIRED_WRITES
-            .found(format!("retired/{name} has {lacking}, which this cluster may lack")),
-    )
 }
 
 impl KeeperState {
@@ -346,7 +344,7 @@ impl KeeperState {
                 .filter(|(_, it)| is_peer(&it.disk))
                 .map(|(at, it)| (at, it.disk.id))
                 .collect(),
-            retired: self.retired.lock().clone(),
+            retired: self.compared_retired(),
             archive: archive.map(|it| it.address.clone()),
             archive_contents: archive.map(|it| it.contents.borrow().clone()).unwrap_or_default(),
             is_empty: self.home.is_empty(),

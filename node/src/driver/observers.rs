@@ -94,14 +94,12 @@ impl Driver {
     }
 
     fn check_in(&mut self, mut report: ObserverReport) -> Result<Box<News>, Refused> {
-        let identity = self.node.myself().identity.filter(|_| self.node.is_registered());
-        let (cluster, node) = identity.ok_or(Refused::Behind)?;
         if !report.observer.is_observer() {
             return Err(Refused::Invalid {
                 why: format!("{} is not an observer", report.observer),
             });
         }
-        self.keep_for(report.observer);
+        let observer = report.observer;
         let known = &mut self.observers.known;
         if known.len() >= OBSERVERS_MAX && !known.contains_key(&report.observer) {
             let silent = known.iter().filter(|(_, it)| it.waiting.is_none());
@@ -109,12 +107,26 @@ impl Driver {
             known.remove(&oldest);
         }
         // Remove control characters and limit the length, because these texts are printed on operators' terminals.
-        for text in report.problem.iter_mut().chain([&mut report.address]) {
+        if let Some(text) = &mut report.problem {
             *text = text.chars().filter(|it| !it.is_control()).take(TEXT_CHARS_MAX).collect();
         }
-        let entry = known.entry(report.observer).or_default();
+        // These texts become a part of commands that the operator is told to run.
+        for word in report.retired.iter_mut().map(|(name, _)| name).chain([&mut report.address]) {
+            let is_plain = |it: &char| it.is_ascii_alphanumeric() || "-_.:[]".contains(*it);
+            *word = word
+                .trim_start_matches('-')
+                .chars()
+                .filter(is_plain)
+                .take(TEXT_CHARS_MAX)
+                .collect();
+        }
+        let entry = known.entry(observer).or_default();
         entry.report = report;
         entry.heard_at = self.now;
+        // A node without a registry keeps the report too, so that a recovery learns of the observer.
+        let identity = self.node.myself().identity.filter(|_| self.node.is_registered());
+        let (cluster, node) = identity.ok_or(Refused::Behind)?;
+        self.keep_for(observer);
         Ok(Box::new(News {
             cluster,
             node,

@@ -262,6 +262,7 @@ impl Driver {
             age: self.age().filter(|age| *age != AGE_UNKNOWN),
             supported_version: self.supported_version,
             problem: self.following.problem().filter(|_| self.is_behind()).map(str::to_owned),
+            retired: Vec::new(),
             heard_ago: Millis(0),
         }
     }

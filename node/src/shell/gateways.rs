@@ -29,7 +29,9 @@ pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
         let nodes = host.nodes().clone();
         let node = host.id();
         let settings = host.settings().clone();
+        let inherited = store.filter(|_| !settings.lineage.predecessors.is_empty());
         own.set_standing(Standing {
+            periods: inherited.map(Store::periods).unwrap_or_default(),
             node,
             view,
             nodes,

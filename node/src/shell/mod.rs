@@ -126,6 +126,8 @@ pub struct Config {
     pub relay: Option<Relay>,
     /// Receives the calls of the recovery service.
     pub keeper: Option<KeeperInbox>,
+    /// The retired data that an observer reports to its source.
+    pub retired: watch::Receiver<Vec<(String, bool)>>,
     /// The contents of the node's archive, if it has one.
     pub archive: Option<watch::Receiver<ArchiveContents>>,
 }

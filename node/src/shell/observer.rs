@@ -302,7 +302,10 @@ impl Observer {
                     &mut self.shell.timeline.meter,
                 );
             }
-            Output::Call { address, request, purpose, timeout } => {
+            Output::Call { address, mut request, purpose, timeout } => {
+                if let SourceRequest::CheckIn { report } = &mut request {
+                    report.retired.clone_from(&self.shell.config.retired.borrow());
+                }
                 self.call(address, request, purpose, timeout);
             }
             Output::Find => self.find(),

@@ -52,6 +52,8 @@ pub struct Findings {
 pub enum Obstacle {
     /// These processes belong to the cluster of a named machine.
     NotNamed(Vec<String>),
+    /// These processes were named and have not answered, but another named one reaches them.
+    Unreachable(Vec<String>),
     NoServer,
     NoNode,
     /// This cluster has data, and can become available with these machines.
@@ -128,11 +130,17 @@ impl Findings {
     /// clusters that may be given up although they could continue.
     pub fn check(&self, named: &[String], force: &[ClusterId]) -> Result<(), Obstacle> {
         let is_named = |id| self.machines.iter().any(|it| it.disk.id == id);
-        let mut seen = BTreeSet::new();
-        let reached = self.machines.iter().flat_map(|it| &it.reaches);
-        let others = reached.filter(|(_, id)| !is_named(*id) && seen.insert(*id));
-        // A listed machine that is silent may be running production, and a waiting one may be part of another recovery.
         let meant = self.addresses(named);
+        let reached =
+            self.machines.iter().flat_map(|it| &it.reaches).filter(|(_, id)| !is_named(*id));
+        let hidden: BTreeSet<_> =
+            reached.clone().map(|(at, _)| at).filter(|at| named.contains(at)).collect();
+        if !hidden.is_empty() {
+            return Err(Obstacle::Unreachable(hidden.into_iter().cloned().collect()));
+        }
+        let mut seen = BTreeSet::new();
+        let others = reached.filter(|(_, id)| seen.insert(*id));
+        // A listed machine that is silent may be running production, and a waiting one may be part of another recovery.
         let listed = self.machines.iter().flat_map(|it| &it.listed);
         let beside: BTreeSet<_> =
             listed.clone().chain(&meant).filter_map(|it| node_beside(it)).collect();

@@ -123,6 +123,15 @@ fn every_listed_machine_must_be_named_and_only_named_machines_retire() {
 }
 
 #[test]
+fn a_named_machine_that_only_another_machine_reaches_is_not_called_unnamed() {
+    let reaches = vec![("b:8".to_owned(), DiskId(2)), ("b:7".to_owned(), DiskId(2))];
+    let machines = vec![MachineSurvey { reaches, ..MachineSurvey::default() }];
+    let named = vec!["b:7".to_owned()];
+    let findings = Findings { machines, ..Findings::default() };
+    assert_eq!(findings.check(&named, &[]), Err(Obstacle::Unreachable(named.clone())));
+}
+
+#[test]
 fn a_silent_node_must_be_named_unless_its_machine_is() {
     let node = |(id, address): (u32, &str)| {
         let address = address.to_owned();

@@ -82,6 +82,109 @@ fn a_machine_without_the_archive_is_reported() {
     three.fleet.kill(2);
     three.start(2, &["--archive", ""]);
     three.wait_for_finding("archive_differs", "has no archive");
+    let mut one = Archived::founded(1, None);
+    wait_until("it remembers its archive", || one.fleet.data(0).join("node/archive").exists());
+    one.kill_all();
+    one.start(0, &["--archive", ""]);
+    one.wait_for_finding("archive_differs", "started without its archive");
+}
+
+#[test]
+fn a_shard_without_an_archive_is_reported() {
+    let (first, second) = (Archived::founded(1, None), Fleet::founded(1));
+    first.expect(&format!("shard add {}", second.addresses[0]), 0, "");
+    first.wait_for_finding("archive_differs", "shard 2 has no archive");
+}
+
+#[test]
+fn a_directory_that_the_machines_do_not_share_is_reported() {
+    let mut three = Archived::new(3, None);
+    for machine in 0..3 {
+        let own = three.fleet.dir().join(format!("own-{machine}"));
+        std::fs::create_dir_all(own.join("archive")).unwrap();
+        let (list, listen) = (three.fleet.addresses.join(","), &three.fleet.addresses[machine]);
+        let serve = [
+            "serve",
+            "--cluster",
+            &list,
+            "--listen",
+            listen,
+            "--archive",
+            "file:///proc/self/cwd/archive",
+        ];
+        let mut command = three.fleet.command(&serve);
+        three.fleet.start_command(machine, command.current_dir(own));
+    }
+    three.fleet.wait_whole(3);
+    three.wait_for_finding("archive_differs", "is another directory at");
+}
+
+#[test]
+fn an_idle_cluster_fills_an_emptied_bucket_again() {
+    let mut one = Archived::new(1, None);
+    one.start(0, &["--archive-interval", "50ms"]);
+    one.fleet.wait_whole(1);
+    let revision = one.archive("k", "v");
+    // Let the uploader look at the archive once after the last write.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    std::fs::remove_dir_all(one.fleet.dir().join("archive").join(one.cluster())).unwrap();
+    one.wait_for(revision);
+}
+
+#[test]
+fn a_test_at_the_same_address_does_not_displace_an_idle_production() {
+    let mut one = Archived::founded(1, None);
+    let [production, data] = ["production", "data-0"].map(|it| one.fleet.dir().join(it));
+    let cluster = one.cluster();
+    one.archive("k", "v");
+    one.kill_all();
+    // Production would run meanwhile, on another network. It has one more entry than the archive once it restarts.
+    std::fs::rename(&data, &production).unwrap();
+    one.start_all();
+    one.expect("recover --yes", 0, "takes over the archive");
+    one.archive("k", "test");
+    one.lose_all();
+    one.expect(
+        "recover --dry-run",
+        0,
+        &format!("also has the replaced cluster {}/{cluster}", one.url),
+    );
+    one.kill_all();
+    one.fleet.wipe(0);
+    std::fs::rename(&production, &data).unwrap();
+    let segments = one.objects(&cluster, "segments").len();
+    one.start(0, &["--archive-interval", "50ms"]);
+    one.wait_for_finding("archive_shared", "");
+    wait_until("it keeps uploading", || one.objects(&cluster, "segments").len() > segments + 1);
+    one.lose_all();
+    one.expect("recover --yes", 2, "side by side");
+}
+
+#[test]
+fn an_unreadable_folder_of_a_predecessor_blocks_nothing() {
+    let mut one = Archived::founded(1, None);
+    let cluster = one.cluster();
+    one.archive("k", "v");
+    one.lose_all();
+    one.expect("recover --yes", 0, "recovered");
+    one.archive("k", "w");
+    // Such a file can be listed, but not read.
+    for object in ["snapshots", "segments"].into_iter().flat_map(|it| one.objects(&cluster, it)) {
+        std::fs::remove_file(&object).unwrap();
+        std::os::unix::fs::symlink("/sys/class/net/lo/speed", &object).unwrap();
+    }
+    one.expect("export - --from URL", 0, "\"w\"");
+    one.expect("verify URL", 0, "skipping the replaced cluster");
+    one.lose_all();
+    one.expect("recover --yes", 0, "recovered");
+}
+
+#[test]
+fn the_period_of_retention_may_be_long_but_not_short() {
+    let mut one = Archived::new(1, None);
+    one.expect("serve --archive-interval 5s --archive-keep 6m", 2, "means minutes");
+    one.start(0, &["--archive-interval", "5s", "--archive-keep", "365d"]);
+    one.fleet.wait_whole(1);
 }
 
 #[test]
@@ -119,7 +222,7 @@ fn another_cluster_neither_starts_on_an_archive_nor_writes_to_it() {
     drop(load);
     production.archive("k", "v");
     // An idle cluster cannot be told from a lost one.
-    other.expect("recover --yes", 0, "recovered");
+    other.expect("recover --yes", 0, "NOTHING IS ARCHIVED");
     other.write("k", "test");
     other.wait_for_finding("archive_shared", "on other machines");
     assert!(!production.expect("export - --from URL", 0, "\"k\"").contains("test"));
@@ -164,6 +267,11 @@ fn a_shard_is_recovered_neither_beside_itself_nor_in_the_place_of_another() {
     first.expect("shard move 2 --prefix z", 0, "");
     first.archive("a", "v");
     second.archive("z", "v");
+    first.expect("write z/k v", 0, "");
+    first.expect("shard move 1 --prefix z/one/", 0, "");
+    first.archive("z/one/k", "v");
+    first.expect("backup first.jsonl --from URL", 0, "only the keys of shard 1");
+    first.expect("import first.jsonl --prefix z/ --prune --yes", 3, "would delete z/k");
     let recover = format!("recover --yes --from {}", first.url);
     test.expect(&recover, 3, "shard 1, which is still available");
     first.kill_all();

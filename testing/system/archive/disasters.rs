@@ -176,11 +176,7 @@ fn empty_machines_wait_for_a_recovery_and_go_back_to_an_earlier_time() {
     wait_until("it is healthy without a cluster", || web::get(&http, "/healthz", "").0 == 200);
     one.expect("write k v --timeout 1s", 5, "");
 
-    one.expect(
-        &format!("recover --yes --at {time}"),
-        0,
-        &format!("LOST: revisions {last} to {last}"),
-    );
+    one.expect(&format!("recover --yes --at {time}"), 0, &format!("(revisions {last} to {last})"));
     one.expect("read k", 0, "good");
     assert!(one.archive("after", "v") > last);
     // The next disaster needs no choice, and the writes that were given up remain readable.
@@ -188,7 +184,7 @@ fn empty_machines_wait_for_a_recovery_and_go_back_to_an_earlier_time() {
     one.expect("recover --yes", 0, "2 keys");
     one.expect("read k", 0, "good");
     one.expect(&format!("export - --from URL/{cluster}"), 0, "bad");
-    let lost = format!("of {}/{}.", one.url, one.cluster());
+    let lost = format!("of {}/{} ", one.url, one.cluster());
     one.archive("last", "v");
     let elsewhere = format!("recover --dry-run --from {} --at {time}", one.url);
     Archived::founded(1, None).expect(&elsewhere, 0, &lost);
@@ -308,4 +304,45 @@ fn a_machine_that_has_joined_after_the_last_snapshot_continues_the_archive() {
     two.start_all();
     two.expect("recover --yes", 0, "2 keys");
     two.archive("after", "v");
+}
+
+#[test]
+fn going_back_in_time_undoes_no_revocation_and_names_the_other_changes() {
+    let mut one = Archived::new(1, None);
+    for line in ["certs init", "certs issue machine", "certs issue --client ann bob"] {
+        one.expect(line, 0, "");
+    }
+    one.fleet.env.push(("QUORATE_TLS", "quorate-certs/machine".to_owned()));
+    one.fleet.runs_init = false;
+    one.start_all();
+    one.expect("init", 0, "founded");
+    one.expect("role allow app app/", 0, "");
+    for user in ["ann", "bob"] {
+        one.expect(&format!("user add {user} --certificate"), 0, "");
+        one.expect(&format!("user grant {user} app"), 0, "");
+    }
+    let before = one.archive("app/k", "v");
+    one.expect("read app/k --tls quorate-certs/ann", 0, "v");
+    one.expect("certs revoke quorate-certs/ann", 0, "");
+    one.expect("user remove bob", 0, "");
+    one.archive("later", "v");
+    one.lose_all();
+    let said = one.expect(&format!("recover --yes --at {before}"), 0, "recovered");
+    for user in ["ann", "bob"] {
+        one.expect(&format!("read app/k --tls quorate-certs/{user}"), 3, "");
+    }
+    assert!(said.contains("UNDONE: the later changes to user bob."), "{said}");
+}
+
+#[test]
+fn a_time_after_the_end_of_the_archive_is_refused_if_a_machine_has_later_writes() {
+    let mut one = Archived::new(1, None);
+    one.start(0, &["--archive-interval", "1h"]);
+    one.fleet.wait_whole(1);
+    let cluster = one.cluster();
+    wait_until("the first snapshot is stored", || !one.objects(&cluster, "snapshots").is_empty());
+    one.write("k", "v");
+    let now = jiff::Timestamp::now();
+    one.expect(&format!("recover --yes --force {cluster} --at {now}"), 3, "has later writes");
+    one.expect(&format!("export - --from URL --at {}", now.as_second()), 2, "a bare number");
 }

@@ -436,9 +436,15 @@ fn only_an_observer_is_left() {
         wait_until("the observer has the key", || scene.run(&read).status.success());
     };
     has(&scene);
+    let options = ConnectOptions::default().tls(scene.fleet.dir().join("quorate-certs/app"));
+    let client = scene.runtime.block_on(Client::connect_with([&observer], options)).unwrap();
+    scene.runtime.block_on(async { client.read("app/0").await }).unwrap();
     scene.lose(0..1);
     scene.recover(&format!("--from {observer}"));
     has(&scene);
+    wait_until("its client follows", || {
+        scene.runtime.block_on(async { client.read("app/0").await }).is_ok()
+    });
     assert!(scene.fleet.data(1).join("retired").exists());
 }
 

@@ -17,6 +17,7 @@ mod status_monitor;
 
 mod founding;
 mod recover;
+mod aftermath;
 mod disasters;
 mod attacks;
 mod contents;

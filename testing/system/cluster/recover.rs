@@ -15,12 +15,12 @@ use quorate_protocol::time::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 #[track_caller]
-fn expect(fleet: &Fleet, line: &str, code: i32, text: &str) -> String {
+pub(super) fn expect(fleet: &Fleet, line: &str, code: i32, text: &str) -> String {
     let output: Output = fleet.run(&words(line));
     let said = stdout(&output) + &stderr(&output);
     assert!(
@@ -31,21 +31,21 @@ fn expect(fleet: &Fleet, line: &str, code: i32, text: &str) -> String {
     said
 }
 
-fn write(fleet: &Fleet, key: &str) -> u64 {
+pub(super) fn write(fleet: &Fleet, key: &str) -> u64 {
     let written: Json =
         serde_json::from_str(&fleet.run_ok(&["write", key, "v", "--json"])).unwrap();
     written["revision"].as_u64().unwrap()
 }
 
 /// Kills machines, and keeps their data under another name.
-fn lose(fleet: &mut Fleet, machines: &[usize]) {
+pub(super) fn lose(fleet: &mut Fleet, machines: &[usize]) {
     for &machine in machines {
         fleet.kill(machine);
         std::fs::rename(fleet.data(machine), fleet.data(machine).with_extension("lost")).unwrap();
     }
 }
 
-fn start(fleet: &mut Fleet, machines: &[usize]) {
+pub(super) fn start(fleet: &mut Fleet, machines: &[usize]) {
     for &machine in machines {
         fleet.start(machine, fleet.addresses.len(), &[]);
     }
@@ -63,7 +63,7 @@ fn lose_majority_with_a_write(fleet: &mut Fleet) -> u64 {
     late
 }
 
-fn has_stored_all(fleet: &Fleet, machine: usize, key: &str) {
+pub(super) fn has_stored_all(fleet: &Fleet, machine: usize, key: &str) {
     let via = format!("read {key} --level stale --via {}", fleet.addresses[machine]);
     wait_until("the machine has the key", || fleet.run(&words(&via)).status.success());
 }
@@ -90,7 +90,7 @@ async fn two_of_three_machines_are_lost_and_a_client_continues() {
     fleet.wait_whole(3);
     expect(&fleet, "recover --yes", 3, "the cluster is available");
     assert!(has_finding(&fleet.status(), "retired_data"));
-    expect(&fleet, "recover --delete-retired --yes", 0, "1 key at revision");
+    expect(&fleet, "recover --delete-retired --yes", 0, "The cluster has all its writes");
     assert!(!has_finding(&fleet.status(), "retired_data"));
 }
 
@@ -122,7 +122,7 @@ fn a_majority_that_returns_retires_and_its_writes_can_be_recovered() {
         &fleet,
         &format!("recover --yes --force {cluster} --from {source}"),
         0,
-        "LOST: revisions",
+        "LOST: all writes of",
     );
     expect(&fleet, "read late", 0, "v");
     expect(&fleet, "read new", 1, "");
@@ -152,7 +152,7 @@ fn a_backup_displaces_an_empty_cluster_and_keeps_the_order_of_a_lock() {
         &fleet,
         &format!("recover --yes --from all.jsonl --force {cluster}"),
         0,
-        "LOST: revisions",
+        "LOST: all writes of",
     );
     assert_eq!(["list --json", "role list"].map(|line| fleet.run_ok(&words(line))), saved);
 }
@@ -170,7 +170,9 @@ fn a_test_restore_leaves_production_alone() {
         "name all its machines",
     );
     let test = Fleet::founded(1);
-    expect(&test, &format!("recover --yes --from {}", production.addresses[0]), 0, "recovered");
+    let recover =
+        format!("recover --yes --from {} -- {}", production.addresses[0], test.addresses[0]);
+    expect(&test, &recover, 0, "recovered");
     expect(&test, "read k", 0, "v");
     write(&production, "later");
     assert_eq!(production.status()["cluster"], cluster);
@@ -269,17 +271,19 @@ fn a_recovery_that_is_killed_at_any_time_can_be_run_again() {
 
 #[test]
 fn rotation_keeps_the_last_backup_of_a_history_that_was_given_up() {
-    let mut fleet = Fleet::founded(1);
+    let fleet = Fleet::founded(1);
     write(&fleet, "k");
     std::fs::create_dir(fleet.dir().join("backups")).unwrap();
     fleet.run_ok(&words("backup backups/quorate-20200101T000000Z.jsonl"));
     fleet.run_ok(&words("backup backups/quorate-20200102T000000Z.jsonl"));
-    lose(&mut fleet, &[0]);
-    start(&mut fleet, &[0]);
-    fleet.run_ok(&["init"]);
+    let cluster = fleet.status()["cluster"].as_str().unwrap().to_owned();
+    expect(&fleet, &format!("recover --yes --from nothing --force {cluster}"), 0, "recovered");
     let said = expect(&fleet, "backup backups --keep 1", 0, "kept backups/quorate-20200102");
     assert!(said.contains("deleted backups/quorate-20200101"), "{said}");
-    expect(&fleet, "recover --yes --from backups/quorate-20200102T000000Z.jsonl", 0, "recovered");
+    let cluster = fleet.status()["cluster"].as_str().unwrap().to_owned();
+    let recover =
+        format!("recover --yes --force {cluster} --from backups/quorate-20200102T000000Z.jsonl");
+    expect(&fleet, &recover, 0, "recovered");
     expect(&fleet, "backup backups --keep 1", 0, "deleted backups/quorate-20200102");
 }
 

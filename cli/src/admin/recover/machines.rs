@@ -1,5 +1,6 @@
 //! The calls of `quorate init` and `quorate recover` to the named machines.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use quorate_cli_io::output::{print_message, progress};
 use quorate_client::ErrorKind;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::metrics::now_ms;
+use quorate_protocol::rpc::kv::KvClient;
 use quorate_protocol::rpc::recovery::{CHUNK_BYTES, Disk, Founding, MachineSurvey};
 use quorate_protocol::units::size;
 use quorate_store::Store;
@@ -91,6 +93,12 @@ impl SurveyedMachine {
     pub(super) async fn delete(&self, name: &str) -> Result<(), Failure> {
         let deleted = answer(self.keeper.delete(within(CALL_TIMEOUT), name.to_owned()).await);
         deleted.map_err(|why| self.failed("delete retired data", &why))
+    }
+
+    /// Returns the size of the live files, or zero if that is unknown.
+    pub(super) async fn file_bytes(&self) -> u64 {
+        let listed = answer(self.keeper.list(within(CALL_TIMEOUT), self.survey.disk.name()).await);
+        listed.map_or(0, |files| files.0.iter().map(|(_, bytes)| bytes).sum())
     }
 
     /// Waits until the process runs again with another disk, and returns that disk.
@@ -198,6 +206,29 @@ impl Machines {
             ));
         }
         Ok(all)
+    }
+
+    /// Surveys the observers that report to these machines, and were not named. Warns of each one that is silent.
+    pub(super) async fn other_observers(&self, target: &ClusterTarget) -> Self {
+        let mut addresses = BTreeSet::new();
+        for machine in self.founders().filter(|it| !it.survey.is_empty) {
+            let Some(node) = machine.survey.node.as_ref() else { continue };
+            let Ok(client) = target.client_of(std::slice::from_ref(node)) else { continue };
+            let node = KvClient::from(client.connection().links().status(node));
+            let reports = node.status(within(IDENTIFY_TIMEOUT)).await.map(|it| it.observers);
+            addresses.extend(reports.into_iter().flatten().map(|it| it.address));
+        }
+        let mut found =
+            Self::ask(&Vec::from_iter(addresses), &self.credentials, Instant::now()).await;
+        found.answered.retain(|it| {
+            it.is_observer() && self.all().all(|named| named.survey.disk != it.survey.disk)
+        });
+        for (address, why) in &found.silent {
+            print_message(&format!(
+                "warning: the observer {address} may have later writes, but has not answered: {why}"
+            ));
+        }
+        found
     }
 
     /// Returns the processes that have answered, including observers.

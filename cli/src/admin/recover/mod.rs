@@ -7,12 +7,18 @@
 //! * `survey`: finds and reads the sources.
 //! * `shard`: refuses the state of a shard that does not belong on these machines.
 //! * `plan`: describes what is kept and what is lost.
+//! * `users`: keeps the revocations of all sources.
+//! * `memory`: fits the command beside a machine.
+//! * `retired`: `--delete-retired`.
 //! * `init`: `quorate init`, which founds a cluster from nothing with the same calls.
 
 mod machines;
 mod survey;
 mod shard;
 mod plan;
+mod users;
+mod memory;
+mod retired;
 mod init;
 
 use std::time::Instant;
@@ -23,17 +29,19 @@ use quorate_cli_io::args::Format;
 use quorate_cli_io::connect::ClusterTarget;
 use quorate_cli_io::data::time;
 use quorate_cli_io::exit::{Code, Failure};
-use quorate_cli_io::output::{confirm, json_line, print_data, print_message};
+use quorate_cli_io::output::{confirm, print_data, print_message};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::lineage::SavedPosition;
 use quorate_protocol::metrics::now_ms;
-use quorate_protocol::rpc::recovery::{Founding, StateSummary};
+use quorate_protocol::rpc::recovery::{MachineSurvey, StateSummary};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
-use quorate_server::recovery::{Findings, founding};
+use quorate_server::recovery::{Findings, RecoverySource, founding};
 use quorate_store::Store;
-use serde_json::json;
 
 pub(crate) use self::init::init;
 use self::machines::{Machines, random};
+use self::memory::Staged;
 use self::plan::RecoveryJson;
 use self::survey::Survey;
 use crate::args::Recover;
@@ -41,60 +49,142 @@ use crate::sources::RETIRED;
 
 const RUN_AGAIN: &str = "no data was deleted; run the same command again";
 
-pub(crate) async fn recover(args: Recover) -> Result<Code, Failure> {
-    let target = ClusterTarget::with_login(&args.operator.connect)?;
-    let named = match args.machines.is_empty() {
-        true => target.addresses.clone(),
-        false => args.machines.iter().map(|it| server_address(it)).collect::<Result<_, _>>()?,
-    };
-    let machines =
-        Machines::survey(&named, &target.credentials, Instant::now() + args.operator.timeout)
-            .await?;
-    let format = args.output.format();
-    if args.delete_retired {
-        return delete_retired(&machines, args.yes, format).await;
+pub(crate) async fn recover(mut args: Recover) -> Result<Code, Failure> {
+    memory::share_freed_memory();
+    if let Some(staged) = Staged::take_over()? {
+        // The remaining calls need no login, so do not ask for a password again.
+        args.operator.connect.user = None;
+        let target = ClusterTarget::with_login(&args.operator.connect)?;
+        return found(&target, staged).await;
     }
+    let target = ClusterTarget::with_login(&args.operator.connect)?;
+    let (mut named, mut folders) = (Vec::new(), Vec::new());
+    for given in &args.machines {
+        let folder = given.split_once(RETIRED).filter(|_| args.delete_retired);
+        let address = server_address(folder.map_or(given, |(address, _)| address))?;
+        folders.extend(folder.map(|(_, name)| format!("{address}{RETIRED}{name}")));
+        named.push(address);
+    }
+    if named.is_empty() {
+        named.clone_from(&target.addresses);
+    }
+    let deadline = Instant::now() + args.operator.timeout;
+    let machines = Machines::survey(&named, &target.credentials, deadline).await?;
+    if args.delete_retired {
+        return retired::delete(&machines, &folders, args.yes, args.output.format()).await;
+    }
+    let observers = machines.other_observers(&target).await;
+    if !memory::is_short(&machines).await {
+        return replace(&target, (&machines, &observers), &named, &args).await;
+    }
+    retire_unread(&machines, &named, &args).await?;
+    let before = machines;
+    let machines = Machines::survey(&named, &target.credentials, Instant::now()).await?;
+    // The data that --from names may have a new name now.
+    let from = args.from.as_deref().and_then(|it| server_address(it).ok());
+    let [old, new] = [&before, &machines]
+        .map(|all| all.founders().find(|it| Some(&it.address) == from.as_ref()));
+    if let Some((old, new)) = old.zip(new)
+        && let Some(retired) = new
+            .survey
+            .retired
+            .iter()
+            .find(|it| old.survey.retired.iter().all(|old| old.name != it.name))
+    {
+        args.from = Some(format!("{}{RETIRED}{}", new.address, retired.name));
+    }
+    let replaced = replace(&target, (&machines, &observers), &named, &args).await;
+    replaced.map_err(|it| {
+        it.hint("but the machines have set their data aside, and wait for `quorate recover`")
+    })
+}
+
+/// Plans the recovery, asks, and carries it out.
+async fn replace(
+    target: &ClusterTarget,
+    (machines, observers): (&Machines, &Machines),
+    named: &[String],
+    args: &Recover,
+) -> Result<Code, Failure> {
+    let format = args.output.format();
     let check = |findings: &Findings| {
-        findings.check(&named, &args.force).map_err(|why| plan::refusal(why, findings, &named))
+        findings.check(named, &args.force).map_err(|why| plan::refusal(why, findings, named))
     };
-    let mut survey = Survey::take(&machines, &args).await?;
-    show(format, &plan::sources(&survey.findings, &machines))?;
+    let mut survey = Survey::take(machines, observers, args).await?;
+    show(format, &plan::sources(&survey, machines))?;
     check(&survey.findings)?;
     let mut kept = survey.choose()?;
     let mut store = survey.load(kept).await?;
-    shard::check(&target, &survey, &store).await?;
-    show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
+    shard::check(target, &survey, &store).await?;
+    show(format, &plan::describe(&survey, kept, &store, machines))?;
     if args.dry_run {
         print_message("this was a dry run, so nothing was changed");
-        return finish(format, &RecoveryJson::of(&survey.findings, kept, &machines, None));
+        print_data(RecoveryJson::of(&survey.findings, kept, machines, None).text(format))?;
+        return Ok(Code::Done);
     }
     confirm(args.yes, "Recover?")?;
 
-    let now = Machines::survey(&named, &target.credentials, Instant::now()).await?;
-    now.check_unchanged(&machines)?;
+    let now = Machines::survey(named, &target.credentials, Instant::now()).await?;
+    now.check_unchanged(machines)?;
     now.check_resources(store.bytes() as u64)?;
     survey.findings.machines = now.surveys();
     check(&survey.findings)?;
     let (planned, before) = (kept, survey.states());
     let waiting = now.retire().await.map_err(|it| it.hint(RUN_AGAIN))?;
-    survey.note_retired(&now, &waiting);
+    survey.note_retired(&now, &waiting).await;
     kept = survey.choose()?;
     let after = survey.states();
     if kept != planned || kept.is_some_and(|index| after[index].end != before[index].end) {
         drop(store);
         store = survey.load(kept).await?;
     }
+    survey.keep_revocations(&mut store);
     // An election adds an entry, but no write.
     let writes = |state: &StateSummary| (state.end.revision, state.last_write);
     if kept != planned || !after.iter().map(writes).eq(before.iter().map(writes)) {
         print_message("The data has changed since the plan.");
-        show(format, &plan::describe(&survey.findings, kept, &store, &machines))?;
+        show(format, &plan::describe(&survey, kept, &store, machines))?;
         confirm(args.yes, "Continue?")
             .map_err(|_| Failure::usage("the machines are waiting").hint(RUN_AGAIN))?;
     }
-    let founded = found(&target, &survey, (kept, store), (&waiting, &named)).await;
-    let founding = founded.map_err(|it| it.hint(RUN_AGAIN))?;
-    finish(format, &RecoveryJson::of(&survey.findings, kept, &machines, Some(&founding)))
+    let staged = stage(&survey, (kept, store), (&waiting, named)).await;
+    let mut staged = staged.map_err(|it| it.hint(RUN_AGAIN))?;
+    staged.data =
+        RecoveryJson::of(&survey.findings, kept, machines, Some(&staged.founding)).text(format);
+    staged.hand_over();
+    found(target, staged).await
+}
+
+/// Retires the data before it is read, which frees the memory of the machines.
+async fn retire_unread(
+    machines: &Machines,
+    named: &[String],
+    args: &Recover,
+) -> Result<(), Failure> {
+    // Assume that every disk is complete, so that a cluster that could continue is not given up.
+    let complete = |machine: &MachineSurvey| {
+        let entry = EntryId::new(u64::MAX, u64::MAX);
+        let end =
+            SavedPosition { cluster: machine.disk.cluster, entry, ..SavedPosition::default() };
+        let state =
+            StateSummary { end, has_writes: true, is_intact: true, ..StateSummary::default() };
+        RecoverySource { live: Some(machine.disk.id), state, ..RecoverySource::default() }
+    };
+    let surveys = machines.surveys();
+    let sources = surveys.iter().filter(|it| !it.is_empty).map(complete).collect();
+    let findings = Findings { machines: surveys, sources, ..Findings::default() };
+    findings.check(named, &args.force).map_err(|why| plan::refusal(why, &findings, named))?;
+    let why = "this computer lacks the memory to read the data beside its machine";
+    if args.dry_run {
+        return Err(Failure::refused(why).hint("run the dry run on another computer"));
+    }
+    print_message(&format!(
+        "note: {why}. The machines can first set their data aside, which frees that memory and deletes nothing. \
+         Their cluster then ends, and only a recovery continues it. The plan follows. To see it first, run the command on \
+         another computer."
+    ));
+    confirm(args.yes, "Set the data aside?")?;
+    machines.retire().await.map(drop).map_err(|it| it.hint(RUN_AGAIN))
 }
 
 /// Prints text that the operator must read before confirming.
@@ -106,20 +196,12 @@ fn show(format: Format, text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn finish(format: Format, json: &RecoveryJson<'_>) -> Result<Code, Failure> {
-    if format == Format::Json {
-        print_data(json_line(json))?;
-    }
-    Ok(Code::Done)
-}
-
-/// Builds the first state, and starts the new cluster on machines that have retired their data.
-async fn found(
-    target: &ClusterTarget,
+/// Builds the first state, and sends it to machines that have retired their data.
+async fn stage(
     survey: &Survey,
     (kept, mut store): (Option<usize>, Store),
     (waiting, named): (&Machines, &[String]),
-) -> Result<Founding, Failure> {
+) -> Result<Staged, Failure> {
     let findings = &survey.findings;
     let now = Timestamp(now_ms());
     let (jump, first) = findings.start(now);
@@ -134,62 +216,45 @@ async fn found(
     let founding = founding(&waiting.surveys(), (settings, first), random);
     store.start_successor(founding.site(), first, now);
     waiting.stage(&founding, &mut store).await?;
-    waiting.order_all(&founding).await?;
-    waiting.wait_available(target).await?;
     let keys = counted(store.keys(), "key");
-    print_message(&format!(
+    let mut messages = vec![format!(
         "recovered: cluster {} has {keys}, and starts at revision {}",
         founding.cluster, jump.revision
-    ));
-    if findings.has_archive() {
-        print_message(
-            "check that `quorate status` shows the archive as up to date; at new addresses, it needs a new path",
-        );
+    )];
+    if findings.has_archive() && !survey.has_foreign_archive {
+        messages.push("check that `quorate status` shows the archive as up to date".to_owned());
     }
     if let Some(last) = kept.and_then(|index| findings.sources[index].state.last_write) {
-        print_message(&format!("it has the writes up to {}", time::local(last)));
+        messages.push(format!("it has the writes up to {}", time::local(last)));
     }
     if let Some(shard) = founding.settings.shard {
         // Other shards may not know the new addresses. A shard without data does not know the other shards.
         let server =
             store.shard_id().map(|_| format!(" --server {}", waiting.server_addresses().join(",")));
-        print_message(&format!(
+        messages.push(format!(
             "{} is suspended; continue with `quorate shard resume {}{}`",
             shard.id,
             shard.id.0,
             server.unwrap_or_default()
         ));
     }
-    Ok(founding)
+    let machines = waiting.founders().map(|it| it.address.clone()).collect();
+    Ok(Staged { machines, founding, messages, data: String::new() })
 }
 
-async fn delete_retired(machines: &Machines, yes: bool, format: Format) -> Result<Code, Failure> {
-    let all =
-        || machines.all().flat_map(|it| it.survey.retired.iter().map(move |retired| (it, retired)));
-    let finish = |message| {
-        print_message(message);
-        if format == Format::Json {
-            let deleted =
-                all().map(|(it, retired)| format!("{}{RETIRED}{}", it.address, retired.name));
-            print_data(json_line(json!({ "deleted": Vec::from_iter(deleted) })))?;
+/// Starts the new cluster on the machines that have its state.
+async fn found(target: &ClusterTarget, staged: Staged) -> Result<Code, Failure> {
+    let founded = async {
+        let machines =
+            Machines::survey(&staged.machines, &target.credentials, Instant::now()).await?;
+        if let Some((address, why)) = machines.silent.first() {
+            return Err(Failure::unavailable(format!("{address} cannot found the cluster: {why}")));
         }
-        Ok(Code::Done)
+        machines.order_all(&staged.founding).await?;
+        machines.wait_available(target).await
     };
-    if all().next().is_none() {
-        return finish("these machines have no retired data");
-    }
-    for (machine, retired) in all() {
-        let contents = retired.state.map_or("no readable state".to_owned(), |it| {
-            format!("{} at revision {}", counted(it.keys, "key"), it.end.revision)
-        });
-        show(format, &format!("{}{RETIRED}{}: {contents}\n", machine.address, retired.name))?;
-    }
-    confirm(
-        yes,
-        "Delete this data permanently? `quorate status` says whether the cluster lacks any of it.",
-    )?;
-    for (machine, retired) in all() {
-        machine.delete(&retired.name).await?;
-    }
-    finish("deleted")
+    founded.await.map_err(|it| it.hint(RUN_AGAIN))?;
+    staged.messages.iter().for_each(|it| print_message(it));
+    print_data(staged.data)?;
+    Ok(Code::Done)
 }

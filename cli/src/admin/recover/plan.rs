@@ -1,10 +1,14 @@
 //! Describes a recovery to the operator.
 
+use std::collections::BTreeSet;
+
+use quorate_cli_io::args::Format;
 use quorate_cli_io::data::time;
 use quorate_cli_io::exit::Failure;
-use quorate_cli_io::output::table;
+use quorate_cli_io::output::{json_line, table};
 use quorate_mqtt::core::records;
 use quorate_mqtt::devices::shared_subscriptions_warning;
+use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_protocol::units::counted;
 use quorate_server::recovery::{Findings, Obstacle, RecoverySource};
@@ -13,7 +17,12 @@ use quorate_store::Store;
 use serde::Serialize;
 
 use super::machines::Machines;
+use super::survey::Survey;
+use super::users::AccessRecords;
 use crate::sources::SourceJson;
+
+/// The maximum number of users and roles that a plan names.
+const NAMED_MAX: usize = 20;
 
 /// The output of `--json`.
 #[derive(Serialize)]
@@ -53,12 +62,17 @@ impl<'a> RecoveryJson<'a> {
             revision: founding.map(|it| it.first.index.0),
         }
     }
+
+    /// Returns what the command prints at its end.
+    pub(super) fn text(&self, format: Format) -> String {
+        if format == Format::Json { json_line(self) } else { String::new() }
+    }
 }
 
 /// Lists the sources, and the machines that have not answered.
-pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {
+pub(super) fn sources(survey: &Survey, machines: &Machines) -> String {
     let mut rows = vec![["SOURCE", "CLUSTER", "KEYS", "REVISION", "LAST WRITE"].map(String::from)];
-    for RecoverySource { name, state, .. } in &findings.sources {
+    for RecoverySource { name, state, .. } in &survey.findings.sources {
         let last = state.last_write.map_or("-".to_owned(), time::local);
         let damage = if state.is_intact { "" } else { " (has lost data)" };
         let (cluster, revision) = (state.end.cluster.to_string(), state.end.revision.to_string());
@@ -70,9 +84,13 @@ pub(super) fn sources(findings: &Findings, machines: &Machines) -> String {
             format!("{last}{damage}"),
         ]);
     }
+    let earlier = survey
+        .earlier
+        .iter()
+        .map(|it| format!("The archive also has the replaced cluster {it}.\n"));
     let silent =
         machines.silent.iter().map(|(address, why)| format!("{address} has not answered: {why}\n"));
-    [table(&rows)].into_iter().chain(silent).collect()
+    [table(&rows)].into_iter().chain(earlier).chain(silent).collect()
 }
 
 pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String]) -> Failure {
@@ -99,6 +117,10 @@ pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String])
                 named.join(" ")
             ))
         }
+        Obstacle::Unreachable(hidden) => {
+            unchanged(&format!("these machines are running, but this command cannot reach them: {}", hidden.join(" ")))
+                .hint("check the firewall, or run the command on one of the machines")
+        }
         Obstacle::NoServer => unchanged("no server has answered").hint("start one, and name its address too"),
         Obstacle::NoNode => unchanged("no node has answered").hint("start the nodes, and name their addresses too"),
         Obstacle::ArchiveInUse(cluster) => {
@@ -118,11 +140,12 @@ pub(super) fn refusal(obstacle: Obstacle, findings: &Findings, named: &[String])
 
 /// Says what the new cluster keeps, and what it loses.
 pub(super) fn describe(
-    findings: &Findings,
+    survey: &Survey,
     kept: Option<usize>,
     store: &Store,
     machines: &Machines,
 ) -> String {
+    let findings = &survey.findings;
     let empty = RecoverySource::default();
     let source = kept.map_or(&empty, |index| &findings.sources[index]);
     let mut lines = vec![String::new()];
@@ -138,7 +161,8 @@ pub(super) fn describe(
         }
         None => "Start without any keys or users.".to_owned(),
     });
-    lines.extend(losses(findings, source, store, kept.is_some()));
+    lines.extend(losses(findings, source, kept.is_some()));
+    lines.extend(undone_access(survey, source, store));
     let unread: Vec<_> = store
         .cursors()
         .into_iter()
@@ -166,66 +190,116 @@ pub(super) fn describe(
             "This is {shard}. Its clients also reach the other shards, so do not use it for a test."
         ));
     }
-    if findings.has_archive() {
+    if survey.has_foreign_archive {
         lines.push(
-            "The new cluster takes over the archive, if it shares an address with the old one. If this is a test, start the \
-             machines without --archive first."
+            "NOTHING IS ARCHIVED until you give the machines a new path in --archive, because the archive belongs to a \
+             cluster at other addresses."
+                .to_owned(),
+        );
+    } else if findings.has_archive() {
+        lines.push(
+            "The new cluster takes over the archive. If this is a test, start the machines without --archive first."
                 .to_owned(),
         );
     }
-    let silent: Vec<_> = machines.silent.iter().map(|(address, _)| address.as_str()).collect();
-    if !silent.is_empty() {
-        lines.push(format!(
-            "These machines have not answered: {}. When they return, they set their data aside if it is of a cluster \
-             listed above. Otherwise they continue their own cluster, so empty them first.",
-            silent.join(", ")
-        ));
-    }
+    lines.extend(old_machines(findings, machines));
     if kept.is_none() || !findings.loses_nothing(source) {
         lines.push(
-            "A majority of the old machines that is only frozen or cut off can accept writes until it has found the new \
-             cluster. Unless this is a test, make sure that they are down."
+            "A majority of the old machines that is only frozen or cut off can still accept writes. Unless this is a \
+             test, make sure that they are down."
                 .to_owned(),
         );
     }
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-fn losses(
-    findings: &Findings,
-    kept: &RecoverySource,
-    store: &Store,
-    has_source: bool,
-) -> Vec<String> {
+/// Says what becomes of the machines that have not answered. A machine finds the new cluster only at an address that it
+/// knows, which is certain only for the members of a survivor's registry.
+fn old_machines(findings: &Findings, machines: &Machines) -> Vec<String> {
+    let knows_a_survivor = |address: &&str| {
+        let mut survivors =
+            findings.machines.iter().filter(|it| it.registry.is_some() && !it.is_empty);
+        survivors.any(|it| it.listed.iter().any(|listed| listed == address))
+    };
+    let (retiring, others): (Vec<_>, Vec<_>) =
+        machines.silent.iter().map(|(address, _)| address.as_str()).partition(knows_a_survivor);
+    let mut lines = Vec::new();
+    if !retiring.is_empty() {
+        lines.push(format!(
+            "These machines have not answered: {}. When they return and reach a survivor, they set their data aside.",
+            retiring.join(", ")
+        ));
+    }
+    if !others.is_empty() {
+        lines.push(format!(
+            "KEEP DOWN: {}. Unless they list one of the new machines, they continue the old cluster when they return, and \
+             keep serving its data. Move their directories aside before you start them.",
+            others.join(", ")
+        ));
+    }
+    lines
+}
+
+/// Lists the users and roles that a later source has changed.
+fn undone_access(survey: &Survey, kept: &RecoverySource, store: &Store) -> Option<String> {
+    let own = AccessRecords::of(store);
+    let later = survey
+        .access
+        .iter()
+        .filter(|(index, _)| kept.lacks(&survey.findings.sources[**index]).is_some());
+    let undone: BTreeSet<_> = later.flat_map(|(_, it)| own.differences(it)).collect();
+    let more = undone.len().checked_sub(NAMED_MAX + 1).map(|more| format!("{} more", more + 1));
+    let named = Vec::from_iter(undone.into_iter().take(NAMED_MAX).chain(more));
+    (!named.is_empty()).then(|| {
+        format!(
+            "UNDONE: the later changes to {}. Revoked certificates stay revoked, but old passwords and permissions work again.",
+            named.join(", ")
+        )
+    })
+}
+
+/// Returns whether all writes that only `other` has are later than those of `kept`. After a rollback, they may be earlier.
+fn continues(other: &RecoverySource, kept: &RecoverySource) -> bool {
+    let kept_until = kept.state.last_write.or(kept.saved_at);
+    let is_later = |it: Period| {
+        it.first.index > kept.state.end.entry.index && Some(it.time) >= kept.state.last_write
+    };
+    other.state.last_write >= kept_until
+        && (other.state.period == kept.state.period || other.state.period.is_some_and(is_later))
+}
+
+fn losses(findings: &Findings, kept: &RecoverySource, has_source: bool) -> Vec<String> {
     if has_source && findings.loses_nothing(kept) {
         return vec!["No write is lost, unless the disks themselves were rolled back: every node has answered intact.".to_owned()];
     }
+    let kept_until = kept.state.last_write.or(kept.saved_at).map(time::local);
     let lost = |other: &RecoverySource| {
+        let RecoverySource { name, state, .. } = other;
         let after = if has_source {
             kept.lacks(other)?
         } else {
-            other.state.has_writes.then(Default::default)?
+            state.has_writes.then(Default::default)?
         };
-        let RecoverySource { name, state, .. } = other;
-        let has_parted = state.end.cluster == kept.state.end.cluster
-            && state.is_rolled_back != kept.state.is_rolled_back;
-        Some(match after < state.end.revision {
-            _ if has_parted => format!(
-                "LOST: the writes that {name} has had since the point to which the disks were rolled back."
+        let is_same = state.end.cluster == kept.state.end.cluster;
+        let until =
+            state.last_write.map(|it| format!(", up to {}", time::local(it))).unwrap_or_default();
+        let (first, last) = (kept.state.end.revision.next(), state.end.revision);
+        Some(match kept_until.as_ref().filter(|_| after.0 > 0) {
+            _ if is_same && state.is_rolled_back != kept.state.is_rolled_back => format!(
+                "LOST: the writes that {name} has had since the point to which the disks were rolled back{until}."
             ),
-            true => {
-                format!("LOST: revisions {} to {} of {name}.", after.next(), state.end.revision)
+            Some(from) if is_same && first <= last && continues(other, kept) => {
+                format!(
+                    "LOST: the writes of {name} after {from}{until} (revisions {first} to {last})."
+                )
             }
-            false => format!("LOST: any later writes of {name}."),
+            _ => format!("LOST: all writes of {name} that the kept data lacks{until}."),
         })
     };
-    // Later entries of the source may never have been committed, and others may have been in their place.
-    let committed = kept.state.committed;
-    let time =
-        store.time_at(committed).map_or_else(String::new, |at| format!(" ({})", time::local(at)));
+    let since = kept_until.as_ref().map(|it| format!(" after about {it}")).unwrap_or_default();
     let unseen = format!(
-        "MAY BE LOST: writes after revision {committed}{time} that only other machines stored, including changes to \
-         passwords and revocations. If you have a later backup, use --from."
+        "MAY BE LOST: any writes{since} that only other machines stored, including changes to passwords and \
+         revocations. If you have a later backup, use --from."
     );
     let has_lost = has_source && !kept.state.is_intact;
     let damaged = has_lost

@@ -126,6 +126,13 @@ impl Health {
                     own.address, wanted.address
                 ));
             }
+            if own.directory_id.zip(wanted.directory_id).is_some_and(|(own, wanted)| own != wanted)
+            {
+                return Some(format!(
+                    "{} is another directory at {name}; it must be shared",
+                    own.address
+                ));
+            }
             let has_other_key =
                 own.key_id.zip(wanted.key_id).is_some_and(|(own, wanted)| own != wanted);
             has_other_key.then(|| format!("{name} has another key for the archive"))

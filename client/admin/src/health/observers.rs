@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport, Role};
+use quorate_protocol::rpc::recovery::Retired;
 use quorate_protocol::time::Millis;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -153,7 +154,18 @@ impl Health {
             let (name, state) = (it.name(), it.state.name());
             Some(kind.found(format!("the observer {name} is {state}: {}", it.trouble()?)))
         });
-        each.chain(self.outdated_observers())
+        each.chain(self.outdated_observers()).chain(self.retired_by_observers())
+    }
+
+    /// An observer that was asked directly reports its retired data itself.
+    fn retired_by_observers(&self) -> impl Iterator<Item = Finding> {
+        self.observers.iter().filter(|_| !self.is_of_observers()).flat_map(|observer| {
+            observer.report.retired.iter().map(|(name, is_contained)| {
+                let lacking = (!is_contained).then_some("may have writes that this cluster lacks");
+                Retired::finding(&observer.report.address, name, lacking)
+                    .at(format_args!("the observer {}", observer.name()))
+            })
+        })
     }
 
     /// Reports each observer that could not follow the cluster after `upgrade finish`.

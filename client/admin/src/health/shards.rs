@@ -94,7 +94,22 @@ impl ShardsHealth {
         of_machines
             .chain(self.iter().flat_map(|it| self.stalls_of(it)))
             .chain(self.revocations())
+            .chain(self.missing_archives())
             .collect()
+    }
+
+    /// Reports the available shards without an archive, if another shard has one.
+    fn missing_archives(&self) -> impl Iterator<Item = Finding> {
+        let is_expected = self.iter().any(|it| it.health.archive().is_some());
+        let without = self
+            .iter()
+            .filter(move |it| is_expected && it.is_available() && it.health.archive().is_none());
+        without.map(|shard| {
+            let what = format!("{} has no archive, so its keys cannot be restored", shard.id);
+            kinds::ARCHIVE_DIFFERS
+                .found(what)
+                .remedy("restart its machines with --archive, and a path of its own")
+        })
     }
 
     /// Reports the certificates that only some of the available shards have revoked.

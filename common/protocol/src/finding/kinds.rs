@@ -39,11 +39,16 @@ crate::kinds! {
         "free some disk space, or enlarge the disk; see docs/runbooks/disk-problems.md";
     RETIRED_WRITES = "retired_writes", Warning, Machine,
         "Data that a recovery has set aside may contain writes that the cluster lacks.",
-        "save them with `quorate backup FILE --from ADDRESS/retired/NAME`, and then delete the data with \
-         `quorate recover --delete-retired`; see docs/runbooks/recover.md";
+        "save them with `quorate backup FILE --from ADDRESS/retired/NAME`, and only then delete the data with \
+         `quorate recover --delete-retired ADDRESS/retired/NAME`; see docs/runbooks/recover.md";
     RETIRED_DATA = "retired_data", Advice, Machine,
         "Data that a recovery has set aside uses disk space. The cluster has all its writes.",
-        "delete it with `quorate recover --delete-retired`";
+        "delete it with `quorate recover --delete-retired ADDRESS`";
+    PREDECESSOR_RUNNING = "predecessor_running", Degraded, Cluster,
+        "A cluster that a recovery has replaced still answers at an address that the recovery named. It may accept writes \
+         that this cluster never sees.",
+        "save its keys with `quorate backup FILE --from ADDRESS`, then stop those machines, and keep them down; see \
+         docs/runbooks/recover.md";
     STORE_FILLING = "store_filling", Warning, Cluster,
         "Keys and leases use more than 80 % of the store's limit.",
         "delete keys that you no longer need, or raise state_bytes_max if every machine has enough memory; see \
@@ -86,7 +91,8 @@ crate::kinds! {
         "start the machine, or check the network; a machine that stops by itself, as with a revoked certificate, logs why";
     MACHINE_REJECTED = "machine_rejected", Degraded, Cluster,
         "A process answers at a machine's address, but the connection was rejected.",
-        "fix the cause, such as an expired certificate, a release that is too old, or another program on the port";
+        "fix the cause, such as an expired certificate, a release that is too old, or another program on the port. If \
+         another cluster runs there, see \"Two clusters\" in docs/runbooks/recover.md";
     MACHINE_DISK_EMPTY = "machine_disk_empty", Degraded, Cluster,
         "A registry member is running without its registry files, and no leader can send it a copy.",
         "the machine cannot join until the registry has a leader";
@@ -139,7 +145,7 @@ crate::kinds! {
         "A node supports a newer state machine version than the cluster uses.",
         "after every machine runs the new release, run `quorate upgrade finish`";
     ARCHIVE_DIFFERS = "archive_differs", Warning, Cluster,
-        "The machines do not all have the same archive and key. After a failover, the archive may no longer be updated.",
+        "The machines do not all have the same archive and key, or a machine or a shard has none. The archive may not be updated.",
         "give every machine with data the same --archive and --archive-key, and restart those that differ";
     // Cursors and observers.
     CURSOR_FAR_BEHIND = "cursor_far_behind", Warning, Cluster,

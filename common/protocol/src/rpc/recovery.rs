@@ -6,9 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::EntryId;
+use crate::finding::{Finding, kinds};
 use crate::ids::{ClusterId, DiskId, Epoch, Fingerprint, Index, NodeId, Revision};
 use crate::lineage::{Lineage, SavedPosition};
 use crate::list;
+use crate::rpc::bulk::Period;
 use crate::rpc::registry::SERVERS_MAX;
 use crate::settings::Settings;
 use crate::shard::{ADDRESSES_MAX, Site};
@@ -179,6 +181,49 @@ pub struct Retired {
     pub state: Option<StateSummary>,
     pub is_unreadable: bool,
     pub settings: Option<Settings>,
+    /// The result of [`compare`](Self::compare) at the time of a survey.
+    pub lacking: Option<String>,
+}
+
+impl Retired {
+    /// The maximum number of findings about the retired data of one process.
+    pub const SHOWN_MAX: usize = 4;
+
+    /// Describes what a cluster with this lineage and these periods may lack of the data. Returns `None` only if it is
+    /// known to have all of it. Revisions do not prove that, because a rollback uses them twice.
+    #[must_use]
+    pub fn compare(&self, lineage: &Lineage, periods: &[Period]) -> Option<String> {
+        if self.is_unreadable || self.state.is_some_and(|state| !state.is_intact) {
+            return Some("is damaged, and may have writes that this cluster lacks".to_owned());
+        }
+        let StateSummary { end, period, .. } = self.state.filter(|state| state.has_writes)?;
+        let own = periods.iter().rfind(|it| it.first.index <= end.entry.index).copied();
+        let known = lineage.predecessors.iter().find(|it| it.cluster == end.cluster);
+        match known.filter(|_| own.is_some() && own == period) {
+            Some(known) if end.entry.index <= known.last.index => None,
+            Some(known) if known.revision.0 > 1 && known.revision < end.revision => Some(format!(
+                "has writes after revision {}, up to {}, which this cluster may lack",
+                known.revision, end.revision
+            )),
+            _ => Some("may have writes that this cluster lacks".to_owned()),
+        }
+    }
+
+    /// Returns the finding for the retired data with this name, at this process.
+    #[must_use]
+    pub fn finding(address: &str, name: &str, lacking: Option<&str>) -> Finding {
+        let source = format!("{address}/retired/{name}");
+        let delete = "quorate recover --delete-retired";
+        match lacking {
+            None => kinds::RETIRED_DATA
+                .found(format!("retired/{name} is no longer needed"))
+                .remedy(format!("delete it with `{delete} {address}`")),
+            Some(what) => kinds::RETIRED_WRITES.found(format!("retired/{name} {what}")).remedy(format!(
+                "save it with `quorate backup FILE --from {source}`, and only then delete it with `{delete} {source}`; \
+                 see docs/runbooks/recover.md"
+            )),
+        }
+    }
 }
 
 /// A description of a state that includes every entry of its log.
@@ -196,6 +241,8 @@ pub struct StateSummary {
     pub is_intact: bool,
     /// Whether the cluster has continued from rolled back disks. It has then used some revisions twice.
     pub is_rolled_back: bool,
+    /// The period of the last entry, which tells two histories with the same entry ids apart.
+    pub period: Option<Period>,
 }
 
 impl StateSummary {
@@ -247,4 +294,38 @@ pub struct Founder {
     pub server: Option<(String, DiskId)>,
     /// The address, the new disk id and the id of its node.
     pub node: Option<(String, DiskId, NodeId)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lineage::Predecessor;
+
+    #[test]
+    fn retired_data_is_contained_only_if_its_history_is_the_same() {
+        let period = |index, time| Period { first: EntryId::new(2, index), time: Timestamp(time) };
+        let (cluster, revision) = (ClusterId(1), Revision(50));
+        let mut lineage = Lineage::default();
+        lineage.add(Predecessor { cluster, revision, last: EntryId::new(2, 70), seen: revision });
+        // The third state has lower numbers than the kept one, but was written before a rollback.
+        for (index, own, is_contained) in [
+            (70, period(40, 9), true),
+            (30, period(1, 5), true),
+            (60, period(1, 5), false),
+            (71, period(40, 9), false),
+        ] {
+            let end =
+                SavedPosition { cluster, revision: Revision(20), entry: EntryId::new(2, index) };
+            let state = StateSummary {
+                end,
+                has_writes: true,
+                is_intact: true,
+                period: Some(own),
+                ..StateSummary::default()
+            };
+            let retired = Retired { state: Some(state), ..Retired::default() };
+            let lacking = retired.compare(&lineage, &[period(1, 5), period(40, 9)]);
+            assert_eq!(lacking.is_none(), is_contained, "{index}");
+        }
+    }
 }

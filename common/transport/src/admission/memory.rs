@@ -17,6 +17,25 @@ pub(super) fn bytes() -> u64 {
     machine.into_iter().chain(limits).min().unwrap_or(u64::MAX)
 }
 
+/// Returns the memory that this process could still get: neither the machine nor its container has less to spare.
+#[must_use]
+pub fn available_bytes() -> u64 {
+    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let machine = bytes_of(&read(Path::new("/proc/meminfo")), "MemAvailable:");
+    let mut groups = groups(&read(Path::new("/proc/self/cgroup")));
+    groups.push("/sys/fs/cgroup/memory".into());
+    let spare = groups.iter().filter_map(|group| {
+        let limits = ["memory.max", "memory.limit_in_bytes"].map(|it| read(&group.join(it)));
+        let limit: u64 = limits.iter().find_map(|it| it.trim().parse().ok())?;
+        // The cache of files gives way, so only the memory of processes counts.
+        let used = read(&group.join("memory.stat")).lines().find_map(|line| {
+            line.strip_prefix("anon ").or(line.strip_prefix("total_rss "))?.parse().ok()
+        });
+        Some(limit.saturating_sub(used.unwrap_or(0)))
+    });
+    machine.into_iter().chain(spare).min().unwrap_or(u64::MAX)
+}
+
 /// Returns the directories of this process's cgroup and of its ancestors, each of which may set a limit.
 fn groups(cgroup: &str) -> Vec<PathBuf> {
     let own = cgroup.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -27,7 +46,11 @@ fn groups(cgroup: &str) -> Vec<PathBuf> {
 
 /// The memory of the whole machine, from `/proc/meminfo`.
 fn total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    bytes_of(meminfo, "MemTotal:")
+}
+
+fn bytes_of(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }

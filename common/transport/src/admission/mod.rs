@@ -15,7 +15,7 @@
 pub mod owner;
 pub mod budget;
 pub mod turns;
-mod memory;
+pub mod memory;
 pub mod limits;
 #[cfg(feature = "server")]
 pub mod audit;

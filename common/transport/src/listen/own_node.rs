@@ -17,6 +17,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId, Revision, ShardId};
+use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus, Refused};
 use quorate_protocol::rpc::recovery::AppliedRevision;
 use quorate_protocol::settings::Settings;
@@ -100,6 +101,8 @@ pub struct Standing {
     pub is_current: bool,
     /// The shard id, if the node's cluster is a shard.
     pub shard: Option<ShardId>,
+    /// The periods of the node's state, if it has caught up and its cluster has predecessors. Recent ones may be missing.
+    pub periods: Vec<Period>,
 }
 
 impl OwnNode {

@@ -30,6 +30,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 pub use self::address::Address;
+use self::address::Scheme;
 pub use self::args::{ArchiveArgs, KeyArgs};
 use self::host::OwnMachine;
 use self::monitor::Monitor;
@@ -49,6 +50,8 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time for which a planned stop waits for a last segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+const KEEP_MIN: Millis = Millis(3_600_000);
 
 /// The layer that keeps an archive up to date.
 #[derive(Debug)]
@@ -73,7 +76,13 @@ impl Archiver {
             [args.archive_interval, args.archive_keep].map(|it| Millis(it.as_millis() as u64));
         if keep.0 / interval.0 > LISTED_MAX / 2 {
             return Err(
-                "the archive would have over two million objects; raise --archive-interval, or lower --archive-keep",
+                "the archive would have over eight million objects; raise --archive-interval, or lower --archive-keep",
+            );
+        }
+        // Only a test uploads more than once a second.
+        if keep < KEEP_MIN && interval >= Millis(1_000) {
+            return Err(
+                "--archive-keep must be at least 1h; `m` means minutes, so give months in days, as in 180d",
             );
         }
         let contents =
@@ -138,6 +147,15 @@ impl Task {
             pause = (pause * 2).min(RETRY_MAX);
         }
         self.monitor.note(None, Ok(()));
+        if self.options.address.scheme != Scheme::File {
+            return;
+        }
+        // The same path may be another directory on each machine.
+        loop {
+            let id = async { Storage::open(&self.options.address).await?.id().await };
+            self.monitor.set_directory(id.await.ok().flatten());
+            sleep(self.options.schedule.check_interval.into()).await;
+        }
     }
 
     async fn check(&self) -> Result<(), Error> {

@@ -29,6 +29,7 @@ pub(super) struct Monitor {
 #[derive(Debug, Default)]
 struct State {
     key_id: Option<u32>,
+    directory_id: Option<u64>,
     /// When this machine began to upload. `None` unless it is the coordinator.
     uploads_since: Option<Moment>,
     /// The archive has everything up to this moment, if that is known.
@@ -49,6 +50,10 @@ impl Monitor {
 
     pub(super) fn set_key(&self, id: u32) {
         self.state.send_modify(|it| it.key_id = Some(id));
+    }
+
+    pub(super) fn set_directory(&self, id: Option<u64>) {
+        self.state.send_modify(|it| it.directory_id = id);
     }
 
     pub(super) fn set_uploading(&self, is_uploading: bool) {
@@ -107,8 +112,12 @@ impl Monitor {
     pub(super) fn fill(&self, status: &mut NodeStatus) {
         let state = self.state.borrow();
         let lag = state.current_at.map(|at| self.now().since(at));
-        status.archive =
-            Some(ArchiveStatus { address: self.address.clone(), key_id: state.key_id, lag });
+        status.archive = Some(ArchiveStatus {
+            address: self.address.clone(),
+            key_id: state.key_id,
+            directory_id: state.directory_id,
+            lag,
+        });
         let waited = state.current_at.or(state.uploads_since).map(|at| self.now().since(at));
         let late = waited.filter(|lag| lag.0 > self.interval.0 + LATE.0);
         let before = status.findings.len();

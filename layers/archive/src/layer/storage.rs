@@ -15,7 +15,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig, RetryError,
+    Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, RetryError,
 };
 use quorate_protocol::time::Timestamp;
 use tokio::io::AsyncWriteExt as _;
@@ -34,7 +34,7 @@ const RETRIES_MAX: usize = 3;
 const PART_BYTES: usize = 5 << 20;
 
 /// The maximum number of entries in a listing.
-pub(super) const LISTED_MAX: u64 = 4_000_000;
+pub(super) const LISTED_MAX: u64 = 16_000_000;
 
 /// The maximum length of a text from the bucket in an error.
 const QUOTED_CHARS_MAX: usize = 200;
@@ -59,6 +59,19 @@ impl Storage {
     pub(super) async fn probe(&self) -> Result<(), Error> {
         call("write to", self.0.put(&"probe".into(), "probe".into())).await?;
         self.delete("probe").await
+    }
+
+    /// Returns the number in the file `id`, which the first caller chooses at random.
+    pub(super) async fn id(&self) -> Result<Option<u64>, Error> {
+        let path = Path::from("id");
+        let read =
+            async || call("read", found(async { self.0.get(&path).await?.bytes().await })).await;
+        if read().await?.is_none() {
+            let id = getrandom::u64().expect("the system gives out randomness").to_string();
+            // If another machine is faster, its number counts.
+            drop(call("write to", self.0.put_opts(&path, id.into(), PutMode::Create.into())).await);
+        }
+        Ok(read().await?.and_then(|bytes| str::from_utf8(&bytes).ok()?.parse().ok()))
     }
 }
 

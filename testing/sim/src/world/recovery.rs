@@ -184,6 +184,7 @@ impl World {
         };
         let retired = |(cluster, data): &(ClusterId, Option<Data>)| Retired {
             is_unreadable: false,
+            lacking: None,
             name: String::new(),
             cluster: *cluster,
             state: data.as_ref().map(|it| it.summary),
@@ -260,7 +261,10 @@ impl World {
                     recovery.refused_at.get_or_insert(self.checks.applied.len());
                 }
             }
-            Err(why @ (Obstacle::NotNamed(_) | Obstacle::ArchiveInUse(_))) => {
+            Err(
+                why
+                @ (Obstacle::NotNamed(_) | Obstacle::Unreachable(_) | Obstacle::ArchiveInUse(_)),
+            ) => {
                 self.report_failure(format!("the recovery is refused: {why:?}"));
             }
         }

@@ -125,6 +125,8 @@ pub struct ArchiveStatus {
     pub address: String,
     /// Tells the machine's key from other keys. Zero without encryption, and `None` if the key cannot be read.
     pub key_id: Option<u32>,
+    /// Tells the directory of a `file://` archive from other directories with the same path.
+    pub directory_id: Option<u64>,
     /// The archive may lack the writes of this last period. `None` unless this machine uploads, and has reached
     /// the archive since it became the coordinator.
     pub lag: Option<Millis>,
@@ -154,6 +156,11 @@ pub struct ObserverReport {
     pub supported_version: u32,
     /// The reason why the observer is not following a node. `None` while it is following one.
     pub problem: Option<String>,
+    /// The names of the observer's retired data, and whether the cluster is known to contain each.
+    #[serde(
+        deserialize_with = "list::at_most::<_, _, { crate::rpc::recovery::Retired::SHOWN_MAX }>"
+    )]
+    pub retired: Vec<(String, bool)>,
     /// The age of this report.
     pub heard_ago: Millis,
 }
