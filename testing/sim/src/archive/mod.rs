@@ -190,10 +190,10 @@ impl Run {
         }
         world.commit();
         world.executor.sleep(SETTLE).await;
-        let requests = world.objects.borrow().requests;
+        let uploads = world.objects.borrow().uploads;
         world.executor.sleep(SETTLE).await;
-        check::holds("idle", world.objects.borrow().requests == requests, || {
-            "an idle cluster makes requests".to_owned()
+        check::holds("idle", world.objects.borrow().uploads == uploads, || {
+            "an idle cluster uploads objects".to_owned()
         })?;
         for _ in 0..5 {
             check::some_state(&world).await?;

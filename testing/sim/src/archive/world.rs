@@ -162,6 +162,7 @@ impl Bucket for Access {
         }
         self.request(move |world| {
             world.log(|| format!("put {path}"));
+            world.objects.borrow_mut().uploads += 1;
             world.objects.borrow_mut().stored.insert(path, (all.into(), world.time()));
         })
         .await
