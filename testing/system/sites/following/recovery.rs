@@ -110,7 +110,7 @@ fn an_observer_follows_two_recoveries_from_the_same_copy() {
 
 /// Starts three machines and an observer, and writes the key `lost` to only the observer and two machines. Those two
 /// machines then lose their node data. If `servers_too` is set, all machines also lose their registry data.
-fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision) {
+fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision, usize) {
     let mut fleet = Fleet::founded(3);
     let observer = Observer::of(&fleet, &[]);
     fleet.run_ok(&["write", "k", "old"]);
@@ -134,13 +134,14 @@ fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision) {
         }
         fleet.start(machine, 3, &[]);
     }
-    (fleet, observer, before)
+    (fleet, observer, before, survivor)
 }
 
 #[test]
 fn an_observer_retires_what_a_recovery_has_lost() {
-    let (fleet, observer, before) = lose_a_write(false);
-    fleet.run_ok(&["recover", "--yes"]);
+    let (fleet, observer, before, survivor) = lose_a_write(false);
+    // The observer has a later write, so the operator must choose the survivor.
+    fleet.run_ok(&["recover", "--yes", "--from", &fleet.addresses[survivor]]);
     fleet.run_ok(&["write", "k", "new"]);
     wait_for_value(&observer, "k", "new");
     assert_eq!(observer.run(&["read", "lost", "--timeout", "60s"]).status.code(), Some(1));
@@ -155,7 +156,7 @@ fn an_observer_retires_what_a_recovery_has_lost() {
 
 #[test]
 fn a_cluster_is_recovered_from_its_observer() {
-    let (fleet, observer, _) = lose_a_write(true);
+    let (fleet, observer, ..) = lose_a_write(true);
     fleet.run_ok(&["recover", "--yes", "--from", &observer.address]);
     assert_eq!(fleet.run_ok(&["read", "lost"]), "v\n");
     fleet.run_ok(&["write", "k", "new"]);
