@@ -9,6 +9,7 @@
 //! DIR/retired/servers                 the servers to look for, until the process belongs to a cluster again
 //! DIR/retired/state-CLUSTER           the staged first state of a new cluster
 //! DIR/retired/founding                the order to found that cluster
+//! DIR/node/archive                    the address of the node's last archive
 //! ```
 //!
 //! A running process only records an order, and then starts again. It carries out the order before it opens its files,

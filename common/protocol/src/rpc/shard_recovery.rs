@@ -115,8 +115,8 @@ pub enum RecoveryQuery {
     Unreachable(#[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")] Vec<ShardId>),
     /// Sent by an operator: requests one page of the keys that the shard holds in a range, even if it is suspended.
     Held(Range),
-    /// Sent by the recovery task of another cluster, whose shard map has this shard at the receiver's addresses. An empty
-    /// receiver has probably lost all disks of that shard, and must not answer in its place.
+    /// Sent by the recovery task of another cluster, whose shard map has this shard at the receiver's addresses. A
+    /// receiver that is no shard must not answer in its place. One that is a shard reports the call as a finding.
     Displaced(ShardId),
 }
 

@@ -14,7 +14,7 @@ const TIMEOUT: Millis = Millis(30_000);
 #[derive(Debug, Default)]
 pub(super) struct Objects {
     pub(super) stored: BTreeMap<String, (Bytes, Timestamp)>,
-    /// The number of the uploads so far.
+    /// The number of uploads so far.
     pub(super) uploads: u64,
     /// The current fault, and when it ends.
     trouble: Option<(&'static str, Moment)>,
