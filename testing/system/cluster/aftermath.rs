@@ -86,11 +86,14 @@ fn an_old_site_that_returns_is_reported_and_gets_no_client_with_both_lists() {
 fn a_rival_at_the_address_of_a_member_is_not_called_down() {
     let mut fleet = Fleet::founded(3);
     lose(&mut fleet, &[2]);
-    let mut rival = Fleet::founded(1);
-    rival.kill(0);
-    rival.runs_init = false;
+    // `init` refuses a machine that a cluster has called, and a lone machine would stop when it is called.
+    fleet.kill(0);
+    fleet.kill(1);
+    let mut rival = Fleet::new(2);
     rival.addresses[0].clone_from(&fleet.addresses[2]);
-    rival.start(0, 1, &[]);
+    start(&mut rival, &[0, 1]);
+    rival.wait_whole(2);
+    start(&mut fleet, &[0, 1]);
     wait_until("status says so", || {
         let status = stdout(&fleet.run(&["status"]));
         status.contains("rejects connections") && status.contains("belongs to cluster")
