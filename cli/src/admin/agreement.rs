@@ -175,7 +175,7 @@ fn cause(kind: &Kind, it: &mut ClusterStatus) {
             it.server = Err(NoServer::OnlyObservers);
         }
         code if code.starts_with("shard")
-            && !matches!(code, "shard_suspended" | "shard_displaced" | "shard_stray") => {}
+            && !matches!(code, "shard_suspended" | "shard_displaced") => {}
         _ => node(it).findings.push(kind.found("something is wrong")),
     }
 }

@@ -44,16 +44,8 @@ pub(super) struct ShardWaits {
     /// The shards that the recovery task cannot reach.
     unreachable: Vec<ShardId>,
     pub(super) lock_turns: LockTurns,
-    displaced: Option<Displaced>,
-}
-
-/// The last call of a shard that expects another cluster at the addresses of this one.
-#[derive(Clone, Copy, Debug)]
-struct Displaced {
-    expected: ShardId,
-    at: Moment,
-    /// The id of this cluster at that time. The call is void once `shard add` has changed it.
-    own: Option<ShardId>,
+    /// The shard that another shard expects at the addresses of this cluster, and the time of its last call.
+    displaced: Option<(ShardId, Moment)>,
 }
 
 impl Driver {
@@ -114,27 +106,22 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the shard at whose addresses this cluster runs, according to another shard.
+    /// Returns the shard at whose addresses this cluster runs without being a shard, according to another shard.
     #[must_use]
     pub fn displaced_shard(&self) -> Option<ShardId> {
-        let Displaced { expected, at, own } = self.shard.displaced?;
-        let is_current = self.now < at + DISPLACED_FOR && self.own_shard() == own;
-        is_current.then_some(expected)
+        let (expected, at) = self.shard.displaced?;
+        let is_shard = self.store.as_ref().is_some_and(|it| it.shard_id().is_some());
+        (self.now < at + DISPLACED_FOR && !is_shard).then_some(expected)
     }
 
-    /// Returns the refusal for all requests while this cluster runs at the addresses of a shard, without being one. A
-    /// shard only reports such calls, because they usually come from a shard that was replaced.
+    /// Returns the refusal for all requests while this cluster has [displaced](Self::displaced_shard) a shard.
     pub(super) fn displaced(&self) -> Option<Refused> {
-        let shard = self.displaced_shard().filter(|_| self.own_shard().is_none())?;
+        let shard = self.displaced_shard()?;
         let why = format!(
             "this cluster is no shard, but runs at the addresses of {shard}, so it serves no keys; see \
              docs/runbooks/shard-lost.md"
         );
         Some(Refused::Invalid { why })
-    }
-
-    fn own_shard(&self) -> Option<ShardId> {
-        self.store.as_ref()?.shard_id()
     }
 
     /// Returns the status of the shard. The coordinator adds what only it knows.
@@ -165,8 +152,7 @@ impl Driver {
     ) {
         if let RecoveryQuery::Displaced(expected) = query {
             if *who == Principal::Machine {
-                self.shard.displaced =
-                    Some(Displaced { expected, at: self.now, own: self.own_shard() });
+                self.shard.displaced = Some((expected, self.now));
             }
             return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
         }

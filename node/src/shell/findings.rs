@@ -36,18 +36,16 @@ pub(super) struct Facts {
 
 pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec<Finding> {
     let suspended = status.shard.filter(|_| status.is_suspended).map(|shard| {
-        let what = format!("{shard} has lost data and is suspended, so its keys are unavailable");
+        let what =
+            format!("{shard} has lost data or was replaced, so it is suspended and serves no keys");
         kinds::SHARD_SUSPENDED.found(what).remedy(format!(
             "run `quorate shard resume {}`, as described in docs/runbooks/shard-lost.md",
             shard.0
         ))
     });
-    let displaced = facts.displaced.map(|shard| match status.shard {
-        None => kinds::SHARD_DISPLACED
-            .found(format!("this cluster runs at the addresses of {shard}, so it serves no keys")),
-        Some(_) => kinds::SHARD_STRAY.found(format!(
-            "a shard that is not in the map expects its {shard} here, so some keys have two owners"
-        )),
+    let displaced = facts.displaced.map(|shard| {
+        kinds::SHARD_DISPLACED
+            .found(format!("this cluster runs at the addresses of {shard}, so it serves no keys"))
     });
     let differing = facts
         .disagreement

@@ -253,22 +253,20 @@ fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replac
     );
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns 2/*");
     expect(&run_at(&cluster, 2, "write 2/k new"), 0, "");
-    assert!(!stdout(&run_at(&cluster, 2, "status --json")).contains("shard_stray"));
 }
 
 #[test]
-fn a_shard_that_returns_after_all_shards_were_replaced_is_reported_on_both_sides() {
+fn a_shard_that_returns_after_all_shards_were_replaced_serves_no_keys() {
     let mut cluster = start(2, 1);
     cluster.fleet_mut(2).kill(0);
     restart_after(&mut cluster, 1, "rm -r data-0");
     expect(&run(&cluster, "init"), 0, "founded");
     ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
     cluster.start_machine(2, 0, &[]);
-    wait_until("it is reported", || stdout(&run(&cluster, "status")).contains("two owners"));
-    ok(&cluster, "write 2/k new");
-    wait_until("the old shard says why", || {
-        stdout(&run_at(&cluster, 2, "status")).contains("runs at its addresses")
+    wait_until("it is suspended", || {
+        stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("was replaced")
     });
+    ok(&cluster, "write 2/k new");
 }
 
 #[test]

@@ -357,7 +357,9 @@ pub enum ShardError {
     NotFirst,
     #[error("{0} does not exist, or is being added or removed; see `quorate shard list`")]
     NoShard(ShardId),
-    #[error("{0} has lost data, and is unavailable until an operator runs `quorate shard resume`")]
+    #[error(
+        "{0} has lost data or was replaced, and is unavailable until an operator runs `quorate shard resume`"
+    )]
     Suspended(ShardId),
     /// The attempt took too long. The client should start a new attempt.
     #[error("the transaction took too long and was aborted")]

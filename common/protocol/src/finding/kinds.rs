@@ -58,7 +58,7 @@ crate::kinds! {
         "delete keys that you no longer need, or raise state_bytes_max if every machine has enough memory; see \
          docs/runbooks/store-full.md";
     SHARD_SUSPENDED = "shard_suspended", Unready, Cluster,
-        "The shard has lost data, and serves no keys until an operator resumes it.",
+        "The shard has lost data or was replaced, and serves no keys until an operator resumes it.",
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
     SHARD_DISPLACED = "shard_displaced", Unready, Cluster,
         "The cluster is no shard, but runs at the addresses of one. It serves no keys.",
@@ -179,10 +179,6 @@ crate::kinds! {
     SHARD_JOINING = "shard_joining", Degraded, Cluster,
         "A shard has no copy of the shard map, so it serves no keys.",
         "check that the machines of all shards can reach each other";
-    SHARD_STRAY = "shard_stray", Degraded, Cluster,
-        "A shard that is not in the shard map still runs, and serves keys that now have another owner.",
-        "stop the machines of the replaced shards, but keep their disks, which may have later writes; see \
-         docs/runbooks/shard-lost.md";
     SHARDS_CUT_OFF = "shards_cut_off", Degraded, Cluster,
         "Two shards are available, but one cannot reach the other.",
         "check the network between their machines, and the addresses in `quorate shard list`";

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_admin::Operator;
 use quorate_admin::shards::{current_status, share_settings, site_of};
 use quorate_client::router::{ChangeOptions, Router};
@@ -81,6 +82,7 @@ async fn run(
             began: Instant::now(),
             logged_at: Cell::new(None),
             site: RefCell::new(None),
+            status: RefCell::new(None),
         };
         tokio::select! {
             never = core::run(&host) => match never {},
@@ -98,6 +100,8 @@ struct OwnShard {
     began: Instant,
     logged_at: Cell<Option<Instant>>,
     site: RefCell<Option<CachedSite>>,
+    /// The last status of this shard.
+    status: RefCell<Option<ShardStatus>>,
 }
 
 struct CachedSite {
@@ -119,6 +123,58 @@ impl OwnShard {
                 );
             }
             tokio::time::sleep(SETTINGS_INTERVAL).await;
+        }
+    }
+
+    /// Looks for a new cluster at the addresses of a silent shard, which a mistaken `quorate init` or `quorate recover`
+    /// has founded. If that cluster is no shard, it would answer for every key, so its nodes are told to refuse. If it
+    /// has become a shard of another map, the operator has replaced all shards, and this one is suspended.
+    async fn watch_addresses(&self, silent: &Router, shard: ShardId) -> Infallible {
+        let links = silent.connection().links();
+        loop {
+            tokio::time::sleep(DISPLACER_INTERVAL).await;
+            let Ok(other) = Router::open(links.given(), links.credentials().clone()) else {
+                continue;
+            };
+            let mut has_other_shard = false;
+            for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
+                let Ok(status) = node.status else { continue };
+                if status.cluster.is_none_or(|it| it == links.cluster()) || status.is_suspended {
+                    continue;
+                }
+                if status.shard.is_some() {
+                    has_other_shard = true;
+                    continue;
+                }
+                let node = KvClient::from(other.connection().links().node(&node.address));
+                let query = RecoveryQuery::Displaced(shard);
+                drop(node.shard_recovery(within(DISPLACER_TIMEOUT), query).await);
+            }
+            if has_other_shard {
+                self.suspend_if_replaced(silent, shard).await;
+            }
+        }
+    }
+
+    /// Suspends this shard if a shard of another map answers at most addresses of `shard`. Fewer prove nothing, because
+    /// the address of a lost machine may have been reused.
+    async fn suspend_if_replaced(&self, silent: &Router, shard: ShardId) {
+        let Some(own) = self.status.borrow().clone().filter(|it| !it.is_suspended) else { return };
+        let links = silent.connection().links();
+        let is_taken = async |address: &String| {
+            let other = Router::open([address], links.credentials().clone()).ok()?;
+            let theirs = current_status(&other, DISPLACER_TIMEOUT).await.ok()??;
+            core::is_rival(&own, &theirs).then_some(())
+        };
+        let Some(site) = own.map.shards.get(&shard) else { return };
+        let taken = join_all(site.addresses.iter().map(is_taken)).await.into_iter().flatten();
+        if taken.count() > site.addresses.len() / 2
+            && self.send(own.id, ShardCommand::Suspend { id: own.id }).await.is_ok()
+        {
+            tracing::warn!(
+                "suspended this shard, because another sharded cluster has taken the addresses of {shard}; see \
+                 docs/runbooks/shard-lost.md"
+            );
         }
     }
 
@@ -148,7 +204,7 @@ impl Host for OwnShard {
         let router = self.shard(shard)?;
         tokio::select! {
             status = current_status(&router, PROBE_TIMEOUT) => status,
-            never = warn_displacer(&self.shards, &router, shard) => match never {},
+            never = self.watch_addresses(&router, shard) => match never {},
         }
     }
 
@@ -168,6 +224,7 @@ impl Host for OwnShard {
 
     fn note_status(&self, status: &ShardStatus) {
         self.shards.learn(status);
+        self.status.replace(Some(status.clone()));
     }
 
     fn note_failure(&self, job: &'static str, error: &Error) {
@@ -183,31 +240,5 @@ impl Host for OwnShard {
 
     fn now(&self) -> Moment {
         Moment(self.began.elapsed().as_micros() as u64)
-    }
-}
-
-/// Looks for a new cluster at the addresses of a silent shard, and tells its nodes that they have displaced that shard.
-/// A mistaken `quorate init` or `quorate recover` founds such a cluster, which would otherwise answer for every key.
-async fn warn_displacer(shards: &Router, silent: &Router, shard: ShardId) -> Infallible {
-    let cluster_of = |id| Some(shards.shard(id).ok()?.connection().links().cluster());
-    let links = silent.connection().links();
-    loop {
-        tokio::time::sleep(DISPLACER_INTERVAL).await;
-        let Ok(other) = Router::open(links.given(), links.credentials().clone()) else { continue };
-        for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
-            let is_displacer = node.status.is_ok_and(|it| {
-                let is_other_cluster = it.cluster.is_some_and(|it| it != links.cluster());
-                // A recovered shard is suspended until the map has it.
-                let is_mapped = it.shard.is_some_and(|id| cluster_of(id) == it.cluster);
-                is_other_cluster && !is_mapped && !it.is_suspended
-            });
-            if is_displacer {
-                let node = KvClient::from(other.connection().links().node(&node.address));
-                drop(
-                    node.shard_recovery(within(DISPLACER_TIMEOUT), RecoveryQuery::Displaced(shard))
-                        .await,
-                );
-            }
-        }
     }
 }

@@ -31,6 +31,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::mismatch;
 pub use host::Host;
+pub use probe::is_rival;
 
 /// The time for which a transaction can stay prepared at this participant before the task asks the deciding shard for
 /// its outcome.

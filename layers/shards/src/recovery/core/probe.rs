@@ -56,6 +56,17 @@ fn is_replaced(own: &ShardStatus, theirs: &ShardStatus) -> bool {
     theirs.map.has_removed(own.id) || has_other_cluster
 }
 
+/// Returns whether the other shard serves the keys of another sharded cluster. Of two shards of one cluster, the one with
+/// the newer map knows the other.
+#[must_use]
+pub fn is_rival(own: &ShardStatus, theirs: &ShardStatus) -> bool {
+    let knows = |one: &ShardStatus, other: &ShardStatus| {
+        one.map.cluster_of(other.id) == other.map.cluster_of(other.id)
+    };
+    let serves = !theirs.is_suspended && !theirs.is_retired;
+    serves && !knows(own, theirs) && !knows(theirs, own)
+}
+
 /// Tells the first shard about this shard's machines, if its map lists others.
 pub(super) async fn report_site(
     host: &impl Host,
