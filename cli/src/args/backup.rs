@@ -101,7 +101,8 @@ pub(crate) struct Import {
     /// Accept a partial backup, although it lacks some of the keys to load
     #[arg(long, conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) partial: bool,
-    /// Load only the keys that do not exist in the cluster, and never overwrite a key
+    /// Load only the keys that do not exist in the cluster, and never overwrite a key. Keys that were deleted since a
+    /// recovery return only if you select them, as with --prefix
     #[arg(long, conflicts_with = "merge")]
     pub(crate) missing_only: bool,
     /// Report what would be written and which keys would be overwritten or, with --missing-only, created, without changing anything

@@ -40,7 +40,11 @@ fn the_only_copy_of_a_write_is_reported_and_deleted_only_by_name() {
     let all = format!("recover --yes --delete-retired {} {at}", fleet.addresses.join(" "));
     expect(&fleet, &all, 7, &format!("Keep {source}"));
     expect(&fleet, &format!("backup lost.jsonl --from {source}"), 0, "2 keys");
+    fleet.run_ok(&words("delete deleted"));
     expect(&fleet, "import lost.jsonl --missing-only --dry-run", 0, "would create late");
+    expect(&fleet, "import lost.jsonl --missing-only", 0, "leaving out deleted");
+    assert_eq!(fleet.run_ok(&words("list --count")), "1\n");
+    expect(&fleet, "import lost.jsonl --missing-only --prefix deleted", 0, "imported 1 key");
     expect(&fleet, &format!("recover --yes --delete-retired {source}"), 0, "in 1 folder");
     wait_until("the warning ends", || !has_finding(&fleet.status(), "retired_writes"));
 }

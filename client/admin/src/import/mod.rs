@@ -1,8 +1,10 @@
 //! Writes the keys of a backup or an export to a cluster.
 //!
 //! * `source`: reads the keys of a file.
+//! * `recovered`: finds out which of them a recovery has kept.
 
 mod source;
+mod recovered;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,10 +25,11 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
+use self::recovered::kept_up_to;
 use crate::backup::{AsOf, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 
-pub use source::{ImportSource, bad as bad_backup};
+pub use source::{ImportSource, SourceKey, bad as bad_backup};
 
 /// The maximum size of an `import` transaction, in keys and in approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
@@ -125,6 +128,8 @@ pub enum Existing {
 struct Counts {
     written: u64,
     kept: u64,
+    /// The number of missing keys that were left out, because the cluster had them after its recovery.
+    deleted: u64,
     /// The number of written keys that had a different value. Only a dry run counts them.
     changed: u64,
 }
@@ -135,10 +140,19 @@ impl Import<'_> {
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = ImportSource::new(opened, file)?;
         let all = self.validate(&mut checked, file).await?;
+        let mut recovered = None;
         let details = match checked {
             ImportSource::Backup(reader, expiring) => {
                 self.check_complete(reader.missing(), file)?;
                 self.check_revision(&reader.as_of(), file).await?;
+                if let AsOf::Revision(last) = reader.as_of()
+                    && self.existing == Existing::Keep
+                    && !self.is_selective
+                {
+                    let source = (reader.provenance().cluster, last);
+                    recovered =
+                        kept_up_to(self.client, (opened, file), source, self.timeout).await?;
+                }
                 format!(" as of {}{}", reader.as_of(), left_out(expiring))
             }
             ImportSource::Plain(_, expiring) => left_out(expiring),
@@ -146,7 +160,7 @@ impl Import<'_> {
         self.check_empty(&self.range).await?;
         let resume = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
         let mut counts = Counts::default();
-        let write = async |puts, done| {
+        let write = async |keys, done| {
             let hint = match self.is_dry_run {
                 // A real run that skipped these keys would never write them.
                 true => "this was a dry run, so nothing was changed".to_owned(),
@@ -155,7 +169,8 @@ impl Import<'_> {
                     counted(done, "key")
                 ),
             };
-            let mut puts = puts;
+            let puts = self.without_deleted(keys, recovered, &mut counts).await;
+            let mut puts = puts.map_err(|error| AdminError::from(error).hint(&hint))?;
             // Each repetition leaves out the keys that clients have created.
             while !self.import_batch(&mut puts, &hint, &mut counts).await? {}
             Ok::<_, AdminError>(())
@@ -164,11 +179,30 @@ impl Import<'_> {
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
         self.report(&counts, &details);
-        if all > 0 && counts.written + counts.kept == 0 && self.skip == 0 {
+        if all > 0 && counts.written + counts.kept + counts.deleted == 0 && self.skip == 0 {
             self.progress
                 .message("the file has no keys in that range; --prefix does not rename keys");
         }
         Ok(())
+    }
+
+    /// Leaves out the keys that were created up to the revision `recovered`, and names those that are missing. Somebody has
+    /// deleted them since, unless the kept state had other writes at those revisions, as after a rollback.
+    async fn without_deleted(
+        &self,
+        mut keys: Vec<SourceKey>,
+        recovered: Option<Revision>,
+        counts: &mut Counts,
+    ) -> Result<Vec<Put>, Error> {
+        let was_kept = |(_, created): &mut SourceKey| created.is_some() && *created <= recovered;
+        let old = Vec::from_iter(keys.extract_if(.., was_kept).map(|(put, _)| put));
+        let existing = self.read_existing(&old).await?;
+        counts.kept += existing.len() as u64;
+        for put in old.iter().filter(|it| !existing.contains_key(&it.key)) {
+            counts.deleted += 1;
+            self.progress.message(&format!("leaving out {}", put.key));
+        }
+        Ok(keys.into_iter().map(|(put, _)| put).collect())
     }
 
     /// Keeps an import from passing for a recovery, which would make revisions and fencing tokens fall.
@@ -250,7 +284,7 @@ impl Import<'_> {
         Ok(count)
     }
 
-    fn report(&self, Counts { written, kept, changed }: &Counts, details: &str) {
+    fn report(&self, Counts { written, kept, deleted, changed }: &Counts, details: &str) {
         self.progress.message(&match self.is_dry_run {
             true => format!(
                 "would write {written}, overwriting {changed}; nothing was changed",
@@ -262,6 +296,13 @@ impl Import<'_> {
         if *kept > 0 {
             self.progress
                 .message(&format!("kept {kept} unchanged", kept = counted(kept, "existing key")));
+        }
+        if *deleted > 0 {
+            self.progress.message(&format!(
+                "left out {} from before the recovery, which somebody has probably deleted since. To bring back such \
+                 keys, select them with --prefix, or all with --prefix ''",
+                counted(deleted, "key")
+            ));
         }
     }
 
