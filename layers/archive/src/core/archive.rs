@@ -1,5 +1,7 @@
 //! Lists, writes and reads the objects of an archive.
 
+use std::ops::RangeInclusive;
+
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
 use quorate_protocol::ids::{ClusterId, Index, Revision};
@@ -87,7 +89,7 @@ impl<B: Bucket> Archive<B> {
     }
 
     pub(super) async fn snapshots(&self, cluster: ClusterId) -> Result<Vec<Object>, Error> {
-        self.list(format!("{cluster}/{SNAPSHOTS}"), Index(0)).await
+        self.list(cluster, SNAPSHOTS, Index(0)..=Index(u64::MAX)).await
     }
 
     /// Returns the segments that end at `from` or later.
@@ -96,11 +98,19 @@ impl<B: Bucket> Archive<B> {
         cluster: ClusterId,
         from: Index,
     ) -> Result<Vec<Object>, Error> {
-        self.list(format!("{cluster}/{SEGMENTS}"), from).await
+        self.list(cluster, SEGMENTS, from..=Index(u64::MAX)).await
     }
 
-    async fn list(&self, folder: String, from: Index) -> Result<Vec<Object>, Error> {
-        let mut objects = self.bucket.list(&folder, &format!("{folder}/{:020}", from.0)).await?;
+    /// Returns the snapshots or the segments whose last entry is in the range.
+    pub(super) async fn list(
+        &self,
+        cluster: ClusterId,
+        kind: &str,
+        ends: RangeInclusive<Index>,
+    ) -> Result<Vec<Object>, Error> {
+        let folder = format!("{cluster}/{kind}");
+        let after = format!("{folder}/{:020}", ends.start().0);
+        let mut objects = self.bucket.list(&folder, &after, *ends.end()).await?;
         objects.sort();
         Ok(objects)
     }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use quorate_protocol::ids::Index;
 
 use super::error::Error;
 use super::name::Object;
@@ -13,8 +14,9 @@ pub trait Bucket {
     /// Returns the names of the folders at the top level.
     async fn folders(&self) -> Result<Vec<String>, Error>;
 
-    /// Returns the snapshots and segments in `folder` whose path sorts after `after`, in any order.
-    async fn list(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error>;
+    /// Returns the snapshots and segments in `folder` whose path sorts after `after`, and that end at `last` or earlier, in any
+    /// order.
+    async fn list(&self, folder: &str, after: &str, last: Index) -> Result<Vec<Object>, Error>;
 
     /// Reads a part of an object. Returns `None` if there is no such object.
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, Error>;

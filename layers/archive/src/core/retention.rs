@@ -9,7 +9,7 @@ use quorate_protocol::time::Millis;
 use super::archive::{Archive, unless_damaged};
 use super::bucket::Bucket;
 use super::error::Error;
-use super::name::Object;
+use super::name::{Object, SEGMENTS};
 
 /// The number of deletions in flight.
 const DELETIONS_MAX: usize = 8;
@@ -32,7 +32,8 @@ pub(super) async fn run<B: Bucket>(
         }
     }
     let Some(oldest) = oldest else { return Ok(()) };
-    let segments = archive.segments(new.cluster, Index(0)).await?;
+    // The names of all segments of a busy year would not fit into a machine's memory.
+    let segments = archive.list(new.cluster, SEGMENTS, Index(0)..=oldest.name.index).await?;
     // The snapshots go first. Without its segments, a snapshot would look like the start of a gap.
     for objects in [snapshots, &segments] {
         let expired = objects.iter().filter(|it| it.name < oldest.name);

@@ -17,6 +17,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, RetryError,
 };
+use quorate_protocol::ids::Index;
 use quorate_protocol::time::Timestamp;
 use tokio::io::AsyncWriteExt as _;
 
@@ -194,18 +195,15 @@ impl Bucket for Storage {
         Ok(listed.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
-    async fn list(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
+    async fn list(&self, folder: &str, after: &str, last: Index) -> Result<Vec<Object>, Error> {
         let mut listing = self.0.list_with_offset(Some(&folder.into()), &after.into());
         let mut all = Vec::new();
         for _ in 0..LISTED_MAX {
             let Some(found) = call("list", listing.try_next()).await? else { return Ok(all) };
             let modified =
                 Timestamp(found.last_modified.timestamp_millis().try_into().unwrap_or(0));
-            all.extend(Name::parse(found.location.as_ref()).map(|name| Object {
-                name,
-                bytes: found.size,
-                modified,
-            }));
+            let name = Name::parse(found.location.as_ref()).filter(|it| it.index <= last);
+            all.extend(name.map(|name| Object { name, bytes: found.size, modified }));
         }
         Err(Error::Bucket(format!(
             "cannot list the archive: it has over {LISTED_MAX} objects; use a new path"

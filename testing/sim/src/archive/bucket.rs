@@ -16,6 +16,8 @@ pub(super) struct Objects {
     pub(super) stored: BTreeMap<String, (Bytes, Timestamp)>,
     /// The number of uploads so far.
     pub(super) uploads: u64,
+    /// The number of the uploaders' requests so far.
+    pub(super) requests: u64,
     /// The current fault, and when it ends.
     trouble: Option<(&'static str, Moment)>,
 }
@@ -65,6 +67,7 @@ impl Objects {
     }
 
     pub(super) fn fate(&mut self, now: Moment, rng: &mut SeededRng) -> Fate {
+        self.requests += 1;
         let quick = Millis(rng.between(1, 80));
         match self.trouble.filter(|(_, until)| now < *until).map(|(fault, _)| fault) {
             Some("outage") => Fate { effect: None, error: Some(quick) },

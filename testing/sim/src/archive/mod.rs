@@ -32,6 +32,9 @@ const TICK: Millis = Millis(500);
 /// The time in which an uploader gets over every earlier fault.
 const SETTLE: Millis = Millis(150_000);
 
+/// The most requests with which an uploader may look at an archive that has not changed.
+const REQUESTS_OF_LOOK_MAX: u64 = 8;
+
 /// The faults after which every state of the period of retention must still be restorable.
 const HARMLESS: &[&str] =
     &["failover", "overlap", "outage", "hang", "slow", "errors", "settings", "idle", "clock-jump"];
@@ -191,9 +194,15 @@ impl Run {
         world.commit();
         world.executor.sleep(SETTLE).await;
         let uploads = world.objects.borrow().uploads;
+        let requests = world.objects.borrow().requests;
         world.executor.sleep(SETTLE).await;
         check::holds("idle", world.objects.borrow().uploads == uploads, || {
             "an idle cluster uploads objects".to_owned()
+        })?;
+        let requests = world.objects.borrow().requests - requests;
+        let looks = SETTLE.0 / self.schedule.check_interval.0 + 1;
+        check::holds("idle", requests <= looks * REQUESTS_OF_LOOK_MAX, || {
+            format!("an idle cluster makes {requests} requests for {looks} looks at its archive")
         })?;
         for _ in 0..5 {
             check::some_state(&world).await?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_archive::core::{
     Archive, ArchiveKey, Bucket, Confirmed, Error, Event, Host, Name, Nonce, Object,
 };
-use quorate_protocol::ids::ClusterId;
+use quorate_protocol::ids::{ClusterId, Index};
 use quorate_protocol::rpc::bulk::{Applied, Page, ReadApplied, TransferOpened};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
@@ -119,7 +119,7 @@ impl Bucket for Access {
         .await
     }
 
-    async fn list(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
+    async fn list(&self, folder: &str, after: &str, last: Index) -> Result<Vec<Object>, Error> {
         let (folder, after) = (folder.to_owned(), after.to_owned());
         self.request(move |world| {
             let objects = world.objects.borrow();
@@ -128,7 +128,7 @@ impl Bucket for Access {
             found
                 .filter_map(|(path, it)| {
                     Some(Object {
-                        name: Name::parse(path)?,
+                        name: Name::parse(path).filter(|it| it.index <= last)?,
                         bytes: it.0.len() as u64,
                         modified: it.1,
                     })
