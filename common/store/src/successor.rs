@@ -59,9 +59,9 @@ impl Store {
         self.periods.all()
     }
 
-    /// Also revokes the certificates that another state's record of this user revokes. Returns whether that has changed
-    /// anything. The state is unusable until [`start_successor`](Self::start_successor).
-    pub fn keep_revocations(&mut self, name: &Name, other: &User) -> bool {
+    /// Also revokes the certificates that another state's record of this user revokes. The state is unusable
+    /// until [`start_successor`](Self::start_successor).
+    pub fn keep_revocations(&mut self, name: &Name, other: &User) {
         let key = SystemKey::User(name.clone());
         let before = self.system(&key).unwrap_or_else(User::absent);
         let mut user = before.clone();
@@ -76,7 +76,6 @@ impl Store {
             let origin = Origin { time: self.changes.newest_time(), user: None };
             self.set_system(&key.key(), Some(encode(&user)), &origin);
         }
-        user != before
     }
 
     /// Returns the time of the last change up to a revision, if the history has one.

@@ -225,13 +225,18 @@ impl Process {
 /// manager notices nothing. Returns only if that fails.
 #[must_use]
 pub fn exec_again(bound: SocketAddr) -> Error {
+    Error::cannot("start again")(same_command().env(RESTARTED_ON, bound.to_string()).exec())
+}
+
+/// Returns the command that has started this process.
+#[must_use]
+pub fn same_command() -> Command {
     let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_default();
     // If an upgrade has replaced the file, Linux can still run the old one.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-    let error = command.arg0(name).args(arguments).env(RESTARTED_ON, bound.to_string()).exec();
-    Error::cannot("start again")(error)
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
+    command
 }
 
 fn restarted_on() -> Option<String> {

@@ -6,16 +6,16 @@
 use std::io::{Read as _, Seek as _, Write as _};
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 
 use quorate_cli_io::exit::Failure;
+use quorate_process::same_command;
 use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::rpc::recovery::Founding;
 use quorate_transport::admission::memory::available_bytes;
 use serde::{Deserialize, Serialize};
 
-use super::machines::Machines;
+use super::machines::{Machines, SurveyedMachine};
 
 /// With glibc's default, one thread cannot reuse the memory that another has freed.
 const ARENAS: &str = "MALLOC_ARENA_MAX";
@@ -36,13 +36,6 @@ pub(super) struct Staged {
     pub(super) data: String,
 }
 
-fn same_command() -> Command {
-    let mut arguments = std::env::args_os();
-    let mut command = Command::new(std::env::current_exe().unwrap_or("/proc/self/exe".into()));
-    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
-    command
-}
-
 /// Starts the command again with an allocator that reuses all freed memory, unless that was done.
 pub(super) fn share_freed_memory() {
     if std::env::var_os(ARENAS).is_none() {
@@ -58,11 +51,16 @@ pub(super) async fn is_short(machines: &Machines) -> bool {
         all.any(|at| UdpSocket::bind((at.ip(), 0)).is_ok())
     };
     for machine in machines.founders().filter(|it| !it.survey.is_empty && is_here(&it.address)) {
-        if machine.file_bytes().await.saturating_mul(GROWTH) > available_bytes() {
+        if !can_read(machine).await {
             return true;
         }
     }
     false
+}
+
+/// Returns whether the state of a process is sure to fit into the free memory.
+pub(super) async fn can_read(machine: &SurveyedMachine) -> bool {
+    machine.file_bytes().await.saturating_mul(GROWTH) <= available_bytes()
 }
 
 impl Staged {

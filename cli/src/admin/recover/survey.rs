@@ -19,6 +19,7 @@ use quorate_store::Store;
 use quorate_transport::Credentials;
 
 use super::machines::{Machines, SurveyedMachine};
+use super::memory;
 use super::users::AccessRecords;
 use crate::archive::{self, Reader};
 use crate::args::Recover;
@@ -260,10 +261,22 @@ impl Survey {
         }
     }
 
-    async fn read_unnamed(&mut self, SurveyedMachine { address, survey, .. }: &SurveyedMachine) {
+    /// An observer that cannot be read is only a warning, because its owner must not be able to prevent a recovery.
+    async fn read_unnamed(&mut self, observer: &SurveyedMachine) {
+        let SurveyedMachine { address, survey, .. } = observer;
         let place =
             Place::Remote { address: address.clone(), data: survey.disk.name(), is_observer: true };
-        if let Some(mut saved) = self.try_read(address, &place).await {
+        self.last = None;
+        let read = match memory::can_read(observer).await {
+            true => place.read(&self.credentials).await,
+            false => Err("this computer may lack the memory".to_owned()),
+        };
+        let read = read.inspect_err(|why| {
+            print_message(&format!(
+                "warning: the observer {address} may have later writes, but cannot be read: {why}"
+            ));
+        });
+        if let Ok(Some(mut saved)) = read {
             saved.settings = saved.settings.map(|it| Settings {
                 version: 0,
                 revoked: it.revoked,
