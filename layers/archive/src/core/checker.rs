@@ -41,17 +41,34 @@ pub(super) struct Checker<'a, B> {
     is_retention_due: bool,
     /// The segments of the last check that were read back.
     intact: BTreeSet<Object>,
+    /// The objects of the last check that has passed. An idle cluster does not search them for forks again.
+    passed: Option<(Object, Vec<Object>)>,
 }
 
 impl<'a, B: Bucket> Checker<'a, B> {
     pub(super) fn new(archive: &'a Archive<B>, keep: Millis) -> Self {
-        Self { archive, keep, base: None, is_retention_due: false, intact: BTreeSet::new() }
+        Self {
+            archive,
+            keep,
+            base: None,
+            is_retention_due: false,
+            intact: BTreeSet::new(),
+            passed: None,
+        }
     }
 
     /// Returns `None` if the end of the archive can be restored.
     pub(super) async fn check(&mut self, newest: &Newest) -> Result<Option<Broken>, Error> {
         let Newest { base, ref segments } = *newest;
         let snapshots = self.archive.snapshots(base.cluster).await?;
+        if let Some((snapshot, checked)) = &self.passed
+            && snapshot.name == base
+            && snapshots.contains(snapshot)
+            && checked == segments
+        {
+            return Ok(None);
+        }
+        self.passed = None;
         let verified = match unless_damaged(self.check_base(newest, &snapshots).await)? {
             Ok(verified) => verified,
             Err(damage) => return Ok(Some(Broken { base, damage, reached: None })),
@@ -68,6 +85,7 @@ impl<'a, B: Bucket> Checker<'a, B> {
             retention::run(self.archive, &snapshots, &verified, self.keep).await?;
             self.is_retention_due = false;
         }
+        self.passed = Some((verified, segments.clone()));
         Ok(None)
     }
 
