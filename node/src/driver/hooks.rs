@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | [`before_change`](Driver::before_change) | for each change that reaches the coordinator | refuses changes that a shard must not order now |
 //! | [`lacks_shard_state`](Driver::lacks_shard_state) | before the state answers without the coordinator | hides the empty state of a shard that has lost its data |
-//! | [`displaced`](Driver::displaced) | for each read, watch and keepalive | refuses it while a cluster that is no shard runs at the addresses of one |
+//! | [`displaced`](Driver::displaced) | for each read, watch and keepalive | refuses it while another cluster owns the keys |
 //! | [`WriteGate`](super::gate::WriteGate) | for each change, before it is ordered | delays writes for a reader of several shards |
 //! | [`after_state_change`](Driver::after_state_change) | after entries were applied, or the state was replaced | wakes the shard recovery task |
 //! | [`on_tick`](Driver::on_tick) | on each tick | ends waits and pauses that have timed out |

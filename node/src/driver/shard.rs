@@ -5,6 +5,7 @@
 
 use quorate_protocol::access::{Author, Permissions, Principal, Via};
 use quorate_protocol::command::{Command, ShardCommand};
+use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{Change, KvResponse, Refused};
 use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
@@ -46,6 +47,8 @@ pub(super) struct ShardWaits {
     pub(super) lock_turns: LockTurns,
     /// The shard that another shard expects at the addresses of this cluster, and the time of its last call.
     displaced: Option<(ShardId, Moment)>,
+    /// An address of another sharded cluster to which this one must give way, and the time of the last such call.
+    rival: Option<(String, Moment)>,
 }
 
 impl Driver {
@@ -64,9 +67,10 @@ impl Driver {
         if let Some(refused) = other_shard(Some(store), change.shard.filter(|_| !makes_shard)) {
             return Err(refused);
         }
-        let Some(id) = store.shard_id() else {
-            return self.displaced().filter(|_| !makes_shard).map_or(Ok(()), Err);
-        };
+        if let Some(refused) = self.displaced().filter(|_| !makes_shard) {
+            return Err(refused);
+        }
+        let Some(id) = store.shard_id() else { return Ok(()) };
         let user = author.who.account();
         let waits = &mut self.shard;
         let must_take_turn =
@@ -106,21 +110,29 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the shard at whose addresses this cluster runs without being a shard, according to another shard.
+    /// Returns the finding of a cluster that serves no keys, because another one owns them.
     #[must_use]
-    pub fn displaced_shard(&self) -> Option<ShardId> {
-        let (expected, at) = self.shard.displaced?;
-        let is_shard = self.store.as_ref().is_some_and(|it| it.shard_id().is_some());
-        (self.now < at + DISPLACED_FOR && !is_shard).then_some(expected)
+    pub fn displacement(&self) -> Option<Finding> {
+        let is_current = |at: Moment| self.now < at + DISPLACED_FOR;
+        if self.store.as_ref().is_none_or(|it| it.shard_id().is_none()) {
+            let (shard, _) = self.shard.displaced.filter(|(_, at)| is_current(*at))?;
+            return Some(kinds::SHARD_DISPLACED.found(format!(
+                "this cluster is no shard, but runs at the addresses of {shard}, so it serves no keys"
+            )));
+        }
+        let (rival, _) = self.shard.rival.as_ref().filter(|(_, at)| is_current(*at))?;
+        let what = format!(
+            "these shards share addresses with another sharded cluster, which runs at {rival}, so they serve no keys"
+        );
+        Some(kinds::SHARD_DISPLACED.found(what).remedy(
+            "choose one of the two. Save the keys of the other with `quorate backup FILE --from ADDRESS` for each of its \
+             shards, stop it, and keep it down; see docs/runbooks/shard-lost.md",
+        ))
     }
 
-    /// Returns the refusal for all requests while this cluster has [displaced](Self::displaced_shard) a shard.
+    /// Returns the refusal for all requests during a [`displacement`](Self::displacement).
     pub(super) fn displaced(&self) -> Option<Refused> {
-        let shard = self.displaced_shard()?;
-        let why = format!(
-            "this cluster is no shard, but runs at the addresses of {shard}, so it serves no keys; see \
-             docs/runbooks/shard-lost.md"
-        );
+        let why = format!("{}; see docs/runbooks/shard-lost.md", self.displacement()?.what);
         Some(Refused::Invalid { why })
     }
 
@@ -150,9 +162,14 @@ impl Driver {
         who: &Principal,
         query: RecoveryQuery,
     ) {
-        if let RecoveryQuery::Displaced(expected) = query {
-            if *who == Principal::Machine {
-                self.shard.displaced = Some((expected, self.now));
+        if matches!(query, RecoveryQuery::Displaced(_) | RecoveryQuery::Rival(_)) {
+            match query {
+                _ if *who != Principal::Machine => {}
+                RecoveryQuery::Displaced(shard) => self.shard.displaced = Some((shard, self.now)),
+                RecoveryQuery::Rival(address) => {
+                    self.shard.rival = Some((format!("{address:.255}"), self.now));
+                }
+                _ => {}
             }
             return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
         }
@@ -182,7 +199,9 @@ impl Driver {
                     return self.answer_recovery_task(call, Err(Refused::Invalid { why }));
                 }
             },
-            RecoveryQuery::Displaced(_) => unreachable!("it was answered above"),
+            RecoveryQuery::Displaced(_) | RecoveryQuery::Rival(_) => {
+                unreachable!("it was answered above")
+            }
             RecoveryQuery::Unreachable(shards) => {
                 self.shard.unreachable = shards;
                 return self.answer_recovery_task(call, Ok(RecoveryReply::Done));

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Author, Denial, Principal, Via};
 use quorate_protocol::command::{Answer, Command, ShardCommand};
-use quorate_protocol::ids::{NodeId, ShardId};
+use quorate_protocol::finding::Finding;
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{
     ChangeReply, CursorCounts, KvRequest, KvResponse, NodeStatus, Refused, Role, Servers,
@@ -59,15 +60,15 @@ pub(super) trait Host {
         None
     }
 
-    /// Returns the shard at whose addresses this cluster runs, according to another shard.
-    fn displaced_shard(&self) -> Option<ShardId> {
+    /// Returns the finding of a cluster whose keys belong to another one.
+    fn displacement(&self) -> Option<Finding> {
         None
     }
 }
 
 impl Host for Driver {
-    fn displaced_shard(&self) -> Option<ShardId> {
-        Driver::displaced_shard(self)
+    fn displacement(&self) -> Option<Finding> {
+        Driver::displacement(self)
     }
 
     fn disagreement(&self) -> Option<String> {
@@ -319,7 +320,7 @@ impl Clients {
             member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),
             disagreement: host.disagreement(),
-            displaced: host.displaced_shard(),
+            displaced: host.displacement(),
         };
         status.findings = self.own.progress().findings(&self.cluster);
         status.findings.extend(findings::of(status, host.settings(), &facts));

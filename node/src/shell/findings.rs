@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::finding::{Finding, kinds};
-use quorate_protocol::ids::{NodeId, ShardId};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::BUCKETS_US;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::settings::Settings;
@@ -30,8 +30,7 @@ pub(super) struct Facts {
     pub(super) cannot_forward: Option<String>,
     /// For the coordinator, the reason why it refuses reads and writes.
     pub(super) disagreement: Option<String>,
-    /// The shard at whose addresses this cluster runs.
-    pub(super) displaced: Option<ShardId>,
+    pub(super) displaced: Option<Finding>,
 }
 
 pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec<Finding> {
@@ -43,10 +42,7 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
             shard.0
         ))
     });
-    let displaced = facts.displaced.map(|shard| {
-        kinds::SHARD_DISPLACED
-            .found(format!("this cluster runs at the addresses of {shard}, so it serves no keys"))
-    });
+    let displaced = facts.displaced.clone();
     let differing = facts
         .disagreement
         .as_ref()
@@ -129,6 +125,7 @@ fn low_disk(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Option<F
 #[cfg(test)]
 mod tests {
     use quorate_protocol::ids::ClusterId;
+    use quorate_protocol::ids::ShardId;
 
     use super::*;
 
@@ -157,7 +154,10 @@ mod tests {
                 |it, _| (it.role, it.cluster) = (Role::Joining, Some(ClusterId(1))),
                 "node_catching_up",
             ),
-            (|_, facts| facts.displaced = Some(ShardId(2)), "shard_displaced"),
+            (
+                |_, facts| facts.displaced = Some(kinds::SHARD_DISPLACED.found("")),
+                "shard_displaced",
+            ),
             (|it, _| it.lost_data = true, "node_catching_up"),
             (|_, facts| facts.has_caught_up = false, "node_catching_up"),
             (|it, _| it.is_behind = true, "node_isolated"),

@@ -256,16 +256,38 @@ fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replac
 }
 
 #[test]
-fn a_shard_that_returns_after_all_shards_were_replaced_serves_no_keys() {
+fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
     let mut cluster = start(2, 1);
+    ok(&cluster, "write 2/k old");
     cluster.fleet_mut(2).kill(0);
     restart_after(&mut cluster, 1, "rm -r data-0");
     expect(&run(&cluster, "init"), 0, "founded");
     ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
+    ok(&cluster, "shard move 2 --prefix 2/");
     cluster.start_machine(2, 0, &[]);
-    wait_until("it is suspended", || {
-        stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("was replaced")
+    for key in ["1/k", "2/k"] {
+        let refuses = |line: &str| stderr(&run(&cluster, line)).contains("another sharded cluster");
+        wait_until("it refuses", || refuses(&format!("read {key}")));
+        assert!(refuses(&format!("write {key} new")));
+    }
+    expect(&run_at(&cluster, 2, "read 2/k"), 0, "old");
+    cluster.fleet_mut(2).kill(0);
+    wait_until("it serves again", || run(&cluster, "write 2/k new").status.success());
+}
+
+#[test]
+fn a_shard_that_returns_after_all_shards_were_recovered_serves_no_keys() {
+    let mut cluster = start(2, 1);
+    ok(&cluster, "backup all.jsonl");
+    cluster.fleet_mut(2).kill(0);
+    restart_after(&mut cluster, 1, "rm -r data-0");
+    ok(&cluster, "recover --yes --from all.jsonl --all-shards-lost");
+    ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
+    cluster.start_machine(2, 0, &[]);
+    wait_until("the old shard refuses", || {
+        stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("another sharded cluster")
     });
+    assert!(stdout(&run_at(&cluster, 2, "status --json")).contains("shard_displaced"));
     ok(&cluster, "write 2/k new");
 }
 

@@ -116,8 +116,11 @@ pub enum RecoveryQuery {
     /// Sent by an operator: requests one page of the keys that the shard holds in a range, even if it is suspended.
     Held(Range),
     /// Sent by the recovery task of another cluster, whose shard map has this shard at the receiver's addresses. A
-    /// receiver that is no shard must not answer in its place. One that is a shard reports the call as a finding.
+    /// receiver that is no shard must not answer in its place.
     Displaced(ShardId),
+    /// Sent by a recovery task that has found two sharded clusters at the addresses of one shard, to all shards of the one
+    /// that must stop serving. The address belongs to the other cluster.
+    Rival(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

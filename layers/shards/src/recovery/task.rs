@@ -17,6 +17,7 @@ use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardS
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
+use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::stub::within;
 use quorate_transport::listen::own_node::{OwnLink, Standing};
 use tokio::time::Instant;
@@ -126,9 +127,8 @@ impl OwnShard {
         }
     }
 
-    /// Looks for a new cluster at the addresses of a silent shard, which a mistaken `quorate init` or `quorate recover`
-    /// has founded. If that cluster is no shard, it would answer for every key, so its nodes are told to refuse. If it
-    /// has become a shard of another map, the operator has replaced all shards, and this one is suspended.
+    /// Looks for another cluster at the addresses of a silent shard. A mistaken `quorate init` or `quorate recover` founds
+    /// such a cluster, which would otherwise answer for every key.
     async fn watch_addresses(&self, silent: &Router, shard: ShardId) -> Infallible {
         let links = silent.connection().links();
         loop {
@@ -136,46 +136,53 @@ impl OwnShard {
             let Ok(other) = Router::open(links.given(), links.credentials().clone()) else {
                 continue;
             };
-            let mut has_other_shard = false;
-            for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
-                let Ok(status) = node.status else { continue };
-                if status.cluster.is_none_or(|it| it == links.cluster()) || status.is_suspended {
-                    continue;
-                }
-                if status.shard.is_some() {
-                    has_other_shard = true;
-                    continue;
-                }
-                let node = KvClient::from(other.connection().links().node(&node.address));
-                let query = RecoveryQuery::Displaced(shard);
-                drop(node.shard_recovery(within(DISPLACER_TIMEOUT), query).await);
-            }
-            if has_other_shard {
-                self.suspend_if_replaced(silent, shard).await;
+            let mut nodes = Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes;
+            nodes.retain(|node| {
+                node.status
+                    .as_ref()
+                    .is_ok_and(|it| it.cluster.is_some_and(|it| it != links.cluster()))
+            });
+            if nodes.iter().any(|node| node.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
+                self.stop_second_owner(shard).await;
+            } else {
+                let addresses = nodes.iter().map(|it| it.address.as_str());
+                tell(&other, addresses, &RecoveryQuery::Displaced(shard)).await;
             }
         }
     }
 
-    /// Suspends this shard if a shard of another map answers at most addresses of `shard`. Fewer prove nothing, because
-    /// the address of a lost machine may have been reused.
-    async fn suspend_if_replaced(&self, silent: &Router, shard: ShardId) {
-        let Some(own) = self.status.borrow().clone().filter(|it| !it.is_suspended) else { return };
-        let links = silent.connection().links();
-        let is_taken = async |address: &String| {
-            let other = Router::open([address], links.credentials().clone()).ok()?;
+    /// If a shard of another map has taken the addresses of `shard`, tells all shards of that map to refuse requests. If
+    /// that cluster was recovered from this one, the operator has replaced all shards, so tells those of this map instead.
+    async fn stop_second_owner(&self, shard: ShardId) -> Option<()> {
+        let own = self.status.borrow().clone()?;
+        let credentials = self.shards.connection().links().credentials();
+        let rival_at = async |address: &String| {
+            let other = Router::open([address], credentials.clone()).ok()?;
             let theirs = current_status(&other, DISPLACER_TIMEOUT).await.ok()??;
-            core::is_rival(&own, &theirs).then_some(())
+            core::is_rival(&own, &theirs).then_some(theirs)
         };
-        let Some(site) = own.map.shards.get(&shard) else { return };
-        let taken = join_all(site.addresses.iter().map(is_taken)).await.into_iter().flatten();
-        if taken.count() > site.addresses.len() / 2
-            && self.send(own.id, ShardCommand::Suspend { id: own.id }).await.is_ok()
-        {
-            tracing::warn!(
-                "suspended this shard, because another sharded cluster has taken the addresses of {shard}; see \
-                 docs/runbooks/shard-lost.md"
-            );
-        }
+        let addresses = &own.map.shards.get(&shard)?.addresses;
+        let mut found =
+            Vec::from_iter(join_all(addresses.iter().map(rival_at)).await.into_iter().flatten());
+        // The address of a single lost machine may have been reused.
+        let is_taken = found.len() > addresses.len() / 2;
+        let theirs = found.pop().filter(|_| is_taken)?;
+        let own_first = own.map.cluster_of(ShardId::FIRST)?;
+        let their_first = &theirs.map.shards.get(&ShardId::FIRST)?.addresses;
+        let identities = identify_all(their_first, credentials).await;
+        let is_replaced = identities.iter().any(|(_, it)| it.lineage.succeeds(own_first));
+        let (loser, winner) = if is_replaced { (&own, &theirs) } else { (&theirs, &own) };
+        let query =
+            RecoveryQuery::Rival(winner.map.shards.get(&winner.id)?.addresses.first()?.clone());
+        let tell_shard = async |site: &Site| {
+            let Ok(shard) = self.shards.open_site(site) else { return };
+            if shard.connection().discover(DISPLACER_TIMEOUT, Duration::ZERO).await.is_ok() {
+                let nodes = shard.connection().nodes();
+                tell(&shard, nodes.iter().map(|(_, at)| &**at), &query).await;
+            }
+        };
+        join_all(loser.map.shards.values().map(tell_shard)).await;
+        Some(())
     }
 
     /// Reports a routing error as unavailability, because only a response from the target shard proves that a command
@@ -241,4 +248,13 @@ impl Host for OwnShard {
     fn now(&self) -> Moment {
         Moment(self.began.elapsed().as_micros() as u64)
     }
+}
+
+/// Sends a query to these nodes of a cluster. The caller repeats it, so a failure does not matter.
+async fn tell(cluster: &Router, nodes: impl Iterator<Item = &str>, query: &RecoveryQuery) {
+    let send = async |address| {
+        let node = KvClient::from(cluster.connection().links().node(address));
+        drop(node.shard_recovery(within(DISPLACER_TIMEOUT), query.clone()).await);
+    };
+    join_all(nodes.map(send)).await;
 }

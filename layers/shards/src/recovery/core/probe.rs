@@ -56,7 +56,7 @@ fn is_replaced(own: &ShardStatus, theirs: &ShardStatus) -> bool {
     theirs.map.has_removed(own.id) || has_other_cluster
 }
 
-/// Returns whether the other shard serves the keys of another sharded cluster. Of two shards of one cluster, the one with
+/// Returns whether two shards belong to different sharded clusters, and the other one is in use. Of two shards of one cluster, the one with
 /// the newer map knows the other.
 #[must_use]
 pub fn is_rival(own: &ShardStatus, theirs: &ShardStatus) -> bool {
