@@ -104,20 +104,29 @@ enum Probed {
 impl Probed {
     /// Discards a response that came from another cluster. This check is needed because the connection cannot reject
     /// other clusters until it knows its own cluster id, and an address may respond before then.
-    fn of_cluster(self, address: &str, ours: ClusterId) -> Self {
-        let theirs = match &self {
-            // A server without a registry reports a provisional id.
-            Self::Server(status) if status.nodes.is_empty() => ours,
-            Self::Server(status) => status.cluster,
-            Self::Node(Ok(status), _) => status.cluster.unwrap_or_default(),
-            Self::Node(Err(_), _) | Self::Silent(_) => ours,
+    fn of_cluster(self, address: &str, ours: ClusterId, has_rivals: bool) -> Self {
+        let Some(theirs) = self.cluster().filter(|it| *it != ours) else { return self };
+        let why = match (ours == ClusterId::default(), has_rivals) {
+            (true, false) => return self,
+            (true, true) => {
+                "but the given addresses lead to several clusters; give only those of one"
+                    .to_owned()
+            }
+            (false, _) => format!("not to {ours}; specify an address of your own cluster"),
         };
-        if theirs == ours || [theirs, ours].contains(&ClusterId::default()) {
-            return self;
-        }
         Self::Silent(CallError::Rejected(ConnectError::Rejected(format!(
-            "{address} belongs to cluster {theirs}, not to {ours}; specify an address of your own cluster"
+            "{address} belongs to cluster {theirs}, {why}"
         ))))
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        let cluster = match self {
+            // A server without a registry reports a provisional id.
+            Self::Server(status) => Some(status.cluster).filter(|_| !status.nodes.is_empty()),
+            Self::Node(Ok(status), _) => status.cluster,
+            Self::Node(Err(_), _) | Self::Silent(_) => None,
+        };
+        cluster.filter(|it| *it != ClusterId::default())
     }
 }
 
@@ -155,8 +164,9 @@ impl<'a> Operator<'a> {
             let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
             let began_ms = now_ms();
             let answers = join_all(asks.map(async |ask| (ask.await, now_ms()))).await;
+            let clusters = BTreeSet::from_iter(answers.iter().filter_map(|(it, _)| it.cluster()));
             for (address, (answer, ended_ms)) in asked.into_iter().zip(answers) {
-                match answer.of_cluster(&address, self.links().cluster()) {
+                match answer.of_cluster(&address, self.links().cluster(), clusters.len() > 1) {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
                         servers.push((address, *status));

@@ -61,7 +61,7 @@ crate::kinds! {
         "The shard has lost data or was replaced, and serves no keys until an operator resumes it.",
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
     SHARD_DISPLACED = "shard_displaced", Unready, Cluster,
-        "The cluster is no shard, but runs at the addresses of one. It serves no keys.",
+        "The cluster runs at the addresses of a shard of another cluster, or was replaced by one. It serves no keys.",
         "save its keys with `quorate export FILE --from ADDRESS`, empty it with `quorate recover --from nothing`, and make \
          it replace that shard; see docs/runbooks/shard-lost.md";
     STATES_DIFFER = "states_differ", Unready, Cluster,
@@ -162,7 +162,7 @@ crate::kinds! {
          ten minutes";
     OBSERVER_BEHIND = "observer_behind", Warning, Cluster,
         "An observer reports that its data is stale. It continues to serve stale reads.",
-        "check the observer's log, and its connection to the ports of the nodes";
+        "unless the message has other advice, check the observer's log, and its connection to the ports of the nodes";
     OBSERVER_NOT_FOLLOWING = "observer_not_following", Unavailable, Cluster,
         "Only observers answer, and none of them is following its cluster.",
         "check the cluster's machines, the observer's log, and its connection to the ports of the nodes";
