@@ -83,7 +83,7 @@ pub(crate) struct Import {
     /// differences and asks first. Existing keys with a TTL or a lease are left as they are
     #[arg(long, requires = "prefix", conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) prune: bool,
-    /// With a directory or --prune, do not ask for confirmation
+    /// Do not ask for confirmation. With --missing-only, accept a backup from before a recovery
     #[arg(long, short)]
     pub(crate) yes: bool,
     /// Load only the keys with this prefix
@@ -101,8 +101,7 @@ pub(crate) struct Import {
     /// Accept a partial backup, although it lacks some of the keys to load
     #[arg(long, conflicts_with_all = ["from_etcd", "EtcdArgs"])]
     pub(crate) partial: bool,
-    /// Load only the keys that do not exist in the cluster, and never overwrite a key. Keys that were deleted since a
-    /// recovery return only if you select them, as with --prefix
+    /// Load only the keys that do not exist in the cluster, and never overwrite a key
     #[arg(long, conflicts_with = "merge")]
     pub(crate) missing_only: bool,
     /// Report what would be written and which keys would be overwritten or, with --missing-only, created, without changing anything

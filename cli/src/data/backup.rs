@@ -322,6 +322,7 @@ fn destination<'a>(client: &'a Router, args: &args::Import) -> Result<Import<'a>
             || args.shard.is_some(),
         existing,
         is_dry_run: args.dry_run,
+        is_confirmed: args.yes,
         skip: args.skip,
         fence: fence(&args.holding)?,
         progress: &Terminal,

@@ -42,7 +42,8 @@ fn the_only_copy_of_a_write_is_reported_and_deleted_only_by_name() {
     expect(&fleet, &format!("backup lost.jsonl --from {source}"), 0, "2 keys");
     fleet.run_ok(&words("delete deleted"));
     expect(&fleet, "import lost.jsonl --missing-only --dry-run", 0, "would create late");
-    expect(&fleet, "import lost.jsonl --missing-only", 0, "leaving out deleted");
+    expect(&fleet, "import lost.jsonl --missing-only", 3, "then add --yes");
+    expect(&fleet, "import lost.jsonl --missing-only --yes", 0, "leaving out deleted");
     assert_eq!(fleet.run_ok(&words("list --count")), "1\n");
     expect(&fleet, "import lost.jsonl --missing-only --prefix deleted", 0, "imported 1 key");
     expect(&fleet, &format!("recover --yes --delete-retired {source}"), 0, "in 1 folder");
@@ -83,6 +84,8 @@ fn an_old_site_that_returns_is_reported_and_gets_no_client_with_both_lists() {
     // This recovery has not named the old machine, so it may be a test.
     let doubtful = format!("write both w --timeout 2s --server {},{at}", test.addresses[0]);
     expect(&test, &doubtful, 5, "was recovered from cluster");
+    let both = format!("status --server {},{at}", test.addresses[0]);
+    expect(&test, &both, 5, "lead to several clusters");
     expect(&old, "read both", 1, "");
 }
 

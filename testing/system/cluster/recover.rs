@@ -117,7 +117,7 @@ fn a_majority_that_returns_retires_and_its_writes_can_be_recovered() {
     let source = listed.split_whitespace().find(|word| word.starts_with(&retired)).unwrap();
     fleet.run_ok(&["backup", "lost.jsonl", "--from", source]);
     expect(&fleet, "import lost.jsonl --merge --dry-run", 0, "different value");
-    expect(&fleet, "import lost.jsonl --missing-only", 0, "imported 1 key");
+    expect(&fleet, "import lost.jsonl --missing-only --yes", 0, "imported 1 key");
     expect(
         &fleet,
         &format!("recover --yes --force {cluster} --from {source}"),

@@ -1,7 +1,7 @@
 //! Writes the keys of a backup or an export to a cluster.
 //!
 //! * `source`: reads the keys of a file.
-//! * `recovered`: finds out which of them a recovery has kept.
+//! * `recovered`: finds those that were deleted since a recovery.
 
 mod source;
 mod recovered;
@@ -18,6 +18,7 @@ use quorate_client::router::command::{
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router, ShardId};
 use quorate_client::shards::core::common_keys;
 use quorate_client::{Error, Key, Revision, Value};
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::jump::{self, Jump};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::settings::Patterns;
@@ -25,11 +26,11 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
-use self::recovered::kept_up_to;
+use self::recovered::Successor;
 use crate::backup::{AsOf, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 
-pub use source::{ImportSource, SourceKey, bad as bad_backup};
+pub use source::{ImportSource, bad as bad_backup};
 
 /// The maximum size of an `import` transaction, in keys and in approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
@@ -101,6 +102,8 @@ pub struct Import<'a> {
     pub existing: Existing,
     /// Only report what would be written.
     pub is_dry_run: bool,
+    /// Whether the operator has accepted that keys from before a recovery return, although they may have been deleted since.
+    pub is_confirmed: bool,
     /// The number of keys in the file that an earlier attempt has already written.
     pub skip: u64,
     /// The conditions that every write requires. They check that the caller still holds its locks.
@@ -128,7 +131,7 @@ pub enum Existing {
 struct Counts {
     written: u64,
     kept: u64,
-    /// The number of missing keys that were left out, because the cluster had them after its recovery.
+    /// The number of missing keys that were left out, because they were deleted since a recovery.
     deleted: u64,
     /// The number of written keys that had a different value. Only a dry run counts them.
     changed: u64,
@@ -140,19 +143,12 @@ impl Import<'_> {
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = ImportSource::new(opened, file)?;
         let all = self.validate(&mut checked, file).await?;
-        let mut recovered = None;
+        let mut successor = None;
         let details = match checked {
             ImportSource::Backup(reader, expiring) => {
                 self.check_complete(reader.missing(), file)?;
                 self.check_revision(&reader.as_of(), file).await?;
-                if let AsOf::Revision(last) = reader.as_of()
-                    && self.existing == Existing::Keep
-                    && !self.is_selective
-                {
-                    let source = (reader.provenance().cluster, last);
-                    recovered =
-                        kept_up_to(self.client, (opened, file), source, self.timeout).await?;
-                }
+                successor = self.successor_of(reader.provenance().cluster, file).await?;
                 format!(" as of {}{}", reader.as_of(), left_out(expiring))
             }
             ImportSource::Plain(_, expiring) => left_out(expiring),
@@ -160,7 +156,7 @@ impl Import<'_> {
         self.check_empty(&self.range).await?;
         let resume = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
         let mut counts = Counts::default();
-        let write = async |keys, done| {
+        let write = async |puts, done| {
             let hint = match self.is_dry_run {
                 // A real run that skipped these keys would never write them.
                 true => "this was a dry run, so nothing was changed".to_owned(),
@@ -169,10 +165,9 @@ impl Import<'_> {
                     counted(done, "key")
                 ),
             };
-            let puts = self.without_deleted(keys, recovered, &mut counts).await;
-            let mut puts = puts.map_err(|error| AdminError::from(error).hint(&hint))?;
+            let mut puts = puts;
             // Each repetition leaves out the keys that clients have created.
-            while !self.import_batch(&mut puts, &hint, &mut counts).await? {}
+            while !self.import_batch(&mut puts, successor.as_ref(), &hint, &mut counts).await? {}
             Ok::<_, AdminError>(())
         };
         ImportSource::new(opened, file)?
@@ -186,23 +181,30 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Leaves out the keys that were created up to the revision `recovered`, and names those that are missing. Somebody has
-    /// deleted them since, unless the kept state had other writes at those revisions, as after a rollback.
-    async fn without_deleted(
+    /// Returns the successor of the cluster `source`, if this import is to add the keys that its recovery has lost.
+    async fn successor_of(
         &self,
-        mut keys: Vec<SourceKey>,
-        recovered: Option<Revision>,
-        counts: &mut Counts,
-    ) -> Result<Vec<Put>, Error> {
-        let was_kept = |(_, created): &mut SourceKey| created.is_some() && *created <= recovered;
-        let old = Vec::from_iter(keys.extract_if(.., was_kept).map(|(put, _)| put));
-        let existing = self.read_existing(&old).await?;
-        counts.kept += existing.len() as u64;
-        for put in old.iter().filter(|it| !existing.contains_key(&it.key)) {
-            counts.deleted += 1;
-            self.progress.message(&format!("leaving out {}", put.key));
+        source: ClusterId,
+        file: &Path,
+    ) -> Result<Option<Successor>, AdminError> {
+        if self.existing != Existing::Keep || self.is_selective {
+            return Ok(None);
         }
-        Ok(keys.into_iter().map(|(put, _)| put).collect())
+        let Some(successor) = Successor::of(source, self.client, self.timeout).await? else {
+            return Ok(None);
+        };
+        let risk = format!(
+            "{} is from before a recovery, and would also bring back any deleted key whose deletion the history no \
+             longer shows",
+            file.display()
+        );
+        if self.is_dry_run {
+            self.progress.message(&format!("warning: {risk}"));
+        } else if !self.is_confirmed {
+            return Err(AdminError::refused(format!("nothing was written: {risk}"))
+                .hint("check the keys that --dry-run lists, then add --yes"));
+        }
+        Ok(Some(successor))
     }
 
     /// Keeps an import from passing for a recovery, which would make revisions and fencing tokens fall.
@@ -298,10 +300,10 @@ impl Import<'_> {
                 .message(&format!("kept {kept} unchanged", kept = counted(kept, "existing key")));
         }
         if *deleted > 0 {
+            let keys = counted(deleted, "key");
             self.progress.message(&format!(
-                "left out {} from before the recovery, which somebody has probably deleted since. To bring back such \
-                 keys, select them with --prefix, or all with --prefix ''",
-                counted(deleted, "key")
+                "left out {keys} that somebody has deleted since the recovery; to bring back such keys, select them \
+                 with --prefix"
             ));
         }
     }
@@ -311,6 +313,7 @@ impl Import<'_> {
     async fn import_batch(
         &self,
         puts: &mut Vec<Put>,
+        successor: Option<&Successor>,
         resume: &str,
         counts: &mut Counts,
     ) -> Result<bool, AdminError> {
@@ -319,6 +322,18 @@ impl Import<'_> {
         let existing = self.read_existing(puts).await.map_err(failed)?;
         let stays = |put: &Put| self.existing == Existing::Keep && existing.contains_key(&put.key);
         counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;
+        if let Some(successor) = successor {
+            let reads = stream::iter(puts.iter()).map(|put| successor.once_had(&put.key));
+            let had: Vec<bool> = reads.buffered(READS_MAX).try_collect().await.map_err(failed)?;
+            for (put, was_deleted) in std::mem::take(puts).into_iter().zip(had) {
+                if was_deleted {
+                    counts.deleted += 1;
+                    self.progress.message(&format!("leaving out {}", put.key));
+                } else {
+                    puts.push(put);
+                }
+            }
+        }
         if self.is_dry_run {
             counts.written += puts.len() as u64;
             let differs = |put: &&Put| {

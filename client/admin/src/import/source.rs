@@ -6,8 +6,8 @@ use std::io::{self, BufRead, BufReader, Seek};
 use std::iter::Enumerate;
 use std::path::Path;
 
+use quorate_client::Value;
 use quorate_client::router::command::{Lifetime, Put};
-use quorate_client::{Revision, Value};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::units::counted;
 use serde_json::Value as Json;
@@ -24,9 +24,6 @@ pub enum ImportSource {
     /// An export: lines in the format of `list --json`, without a checksum.
     Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
-
-/// The write of a key, and the revision that created the key. Only a backup has that revision.
-pub type SourceKey = (Put, Option<Revision>);
 
 impl ImportSource {
     /// Reads `opened` from the beginning. `file` is the name to use in errors.
@@ -50,7 +47,7 @@ impl ImportSource {
         skip: u64,
         all: u64,
         progress: &dyn Progress,
-        mut write: impl AsyncFnMut(Vec<SourceKey>, u64) -> Result<(), E>,
+        mut write: impl AsyncFnMut(Vec<Put>, u64) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut done = all.min(skip);
         for _ in 0..done {
@@ -75,26 +72,22 @@ impl ImportSource {
 
     /// Returns the writes of the next transaction and the number of keys read for them. The number is zero at the end
     /// of the file.
-    fn next_batch(&mut self, file: &Path) -> Result<(Vec<SourceKey>, u64), AdminError> {
+    fn next_batch(&mut self, file: &Path) -> Result<(Vec<Put>, u64), AdminError> {
         // A transaction can change a key only once. If several lines have the same key, the last one wins.
         let mut batch = BTreeMap::new();
         let mut count = 0;
         let mut bytes = 0;
         while count < BATCH_KEYS && bytes < BATCH_BYTES {
-            let Some((put, created)) = self.next(file)? else { break };
+            let Some(put) = self.next_key(file)? else { break };
             count += 1;
             bytes += put.key.len() + put.value.as_ref().map_or(0, Value::len) + put.headers.len();
-            batch.insert(put.key.clone(), (put, created));
+            batch.insert(put.key.clone(), put);
         }
         Ok((batch.into_values().collect(), count))
     }
 
     /// Returns the write of the next key, or `None` at the end of the file.
     pub fn next_key(&mut self, file: &Path) -> Result<Option<Put>, AdminError> {
-        Ok(self.next(file)?.map(|(put, _)| put))
-    }
-
-    fn next(&mut self, file: &Path) -> Result<Option<SourceKey>, AdminError> {
         let (lines, expiring) = match self {
             Self::Backup(reader, expiring) => {
                 return next_of_backup(reader, expiring).map_err(|why| bad(file, &why));
@@ -128,7 +121,7 @@ impl ImportSource {
                     file.display()
                 ))
             })?;
-            return Ok(Some((put, None)));
+            return Ok(Some(put));
         }
         Ok(None)
     }
@@ -140,15 +133,18 @@ impl ImportSource {
 fn next_of_backup(
     reader: &mut BackupReader<impl BufRead>,
     expiring: &mut u64,
-) -> Result<Option<SourceKey>, BadBackup> {
+) -> Result<Option<Put>, BadBackup> {
     while let Some(SavedKey { item, lease_ttl }) = reader.next_key()? {
         if item.key.is_system() {
             continue;
         }
         if lease_ttl.is_none() || reader.provenance().cluster == ClusterId::default() {
             let lifetime = Lifetime::of_ttl(item.ttl.or(lease_ttl));
-            let put = Put { headers: item.headers, lifetime, ..Put::of(item.key, item.value) };
-            return Ok(Some((put, Some(item.created))));
+            return Ok(Some(Put {
+                headers: item.headers,
+                lifetime,
+                ..Put::of(item.key, item.value)
+            }));
         }
         *expiring += 1;
     }

@@ -165,7 +165,7 @@ pub(super) async fn import(
         ));
     }
     let write = async |puts: Vec<_>, done| {
-        let txn = Txn::of(puts.into_iter().map(|(put, _)| Operation::Put(put)).collect::<Vec<_>>());
+        let txn = Txn::of(puts.into_iter().map(Operation::Put).collect::<Vec<_>>());
         let resume = format!("wrote {}; continue with --merge --skip {done}", counted(done, "key"));
         let outcome = session.ledger.txn(txn, session.options).await;
         outcome.map(drop).map_err(|error| failure(error).hint(resume))
