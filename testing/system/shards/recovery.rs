@@ -270,7 +270,7 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
         wait_until("it refuses", || refuses(&format!("read {key}")));
         assert!(refuses(&format!("write {key} new")));
     }
-    expect(&run_at(&cluster, 2, "read 2/k"), 0, "old");
+    assert_eq!(stdout(&run_at(&cluster, 2, "read 2/k")), "old\n");
     cluster.fleet_mut(2).kill(0);
     wait_until("it serves again", || run(&cluster, "write 2/k new").status.success());
 }
