@@ -279,6 +279,12 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
 fn a_shard_that_returns_after_all_shards_were_recovered_serves_no_keys() {
     let mut cluster = start(2, 1);
     ok(&cluster, "backup all.jsonl");
+    // The backup does not know the cluster that is now the first shard.
+    restart_after(&mut cluster, 1, "rm -r data-0");
+    ok(&cluster, "init");
+    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 1));
+    expect(&run_at(&cluster, 2, &replace), 0, "");
+    ok(&cluster, "shard resume 1 --yes");
     cluster.fleet_mut(2).kill(0);
     restart_after(&mut cluster, 1, "rm -r data-0");
     ok(&cluster, "recover --yes --from all.jsonl --all-shards-lost");

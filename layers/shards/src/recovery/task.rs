@@ -152,7 +152,7 @@ impl OwnShard {
     }
 
     /// If a shard of another map has taken the addresses of `shard`, tells all shards of that map to refuse requests. If
-    /// that cluster was recovered from this one, the operator has replaced all shards, so tells those of this map instead.
+    /// an operator has given up this shard for that cluster, tells those of this map instead.
     async fn stop_second_owner(&self, shard: ShardId) -> Option<()> {
         let own = self.status.borrow().clone()?;
         let credentials = self.shards.connection().links().credentials();
@@ -167,10 +167,12 @@ impl OwnShard {
         // The address of a single lost machine may have been reused.
         let is_taken = found.len() > addresses.len() / 2;
         let theirs = found.pop().filter(|_| is_taken)?;
-        let own_first = own.map.cluster_of(ShardId::FIRST)?;
         let their_first = &theirs.map.shards.get(&ShardId::FIRST)?.addresses;
         let identities = identify_all(their_first, credentials).await;
-        let is_replaced = identities.iter().any(|(_, it)| it.lineage.succeeds(own_first));
+        let is_recovered = identities.iter().any(|(_, it)| !it.lineage.predecessors.is_empty());
+        // A recovery and a resume raise the version of the map above all earlier ones.
+        let is_newer = theirs.map.version.index > own.map.version.index;
+        let is_replaced = is_newer && (is_recovered || theirs.map.has_removed(own.id));
         let (loser, winner) = if is_replaced { (&own, &theirs) } else { (&theirs, &own) };
         let query =
             RecoveryQuery::Rival(winner.map.shards.get(&winner.id)?.addresses.first()?.clone());

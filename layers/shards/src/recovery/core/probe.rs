@@ -56,15 +56,13 @@ fn is_replaced(own: &ShardStatus, theirs: &ShardStatus) -> bool {
     theirs.map.has_removed(own.id) || has_other_cluster
 }
 
-/// Returns whether two shards belong to different sharded clusters, and the other one is in use. Of two shards of one cluster, the one with
-/// the newer map knows the other.
+/// Returns whether two shards serve the keys of different sharded clusters. Maps that have any cluster in common are
+/// versions of one map.
 #[must_use]
 pub fn is_rival(own: &ShardStatus, theirs: &ShardStatus) -> bool {
-    let knows = |one: &ShardStatus, other: &ShardStatus| {
-        one.map.cluster_of(other.id) == other.map.cluster_of(other.id)
-    };
-    let serves = !theirs.is_suspended && !theirs.is_retired;
-    serves && !knows(own, theirs) && !knows(theirs, own)
+    let serves = |it: &ShardStatus| !it.is_suspended && !it.is_retired;
+    let is_common = |site: &Site| theirs.map.shards.values().any(|it| it.cluster == site.cluster);
+    serves(own) && serves(theirs) && !own.map.shards.values().any(is_common)
 }
 
 /// Tells the first shard about this shard's machines, if its map lists others.
