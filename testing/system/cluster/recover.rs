@@ -90,7 +90,7 @@ async fn two_of_three_machines_are_lost_and_a_client_continues() {
     fleet.wait_whole(3);
     expect(&fleet, "recover --yes", 3, "the cluster is available");
     assert!(has_finding(&fleet.status(), "retired_data"));
-    expect(&fleet, "recover --delete-retired --yes", 0, "The cluster has all its writes");
+    expect(&fleet, "recover --delete-retired --yes", 0, "has kept all its writes");
     assert!(!has_finding(&fleet.status(), "retired_data"));
 }
 

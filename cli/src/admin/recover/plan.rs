@@ -299,7 +299,7 @@ fn losses(findings: &Findings, kept: &RecoverySource, has_source: bool) -> Vec<S
     let since = kept_until.as_ref().map(|it| format!(" after about {it}")).unwrap_or_default();
     let unseen = format!(
         "MAY BE LOST: any writes{since} that only other machines stored, including changes to passwords and \
-         revocations. If you have a later backup, use --from."
+         revocations. If you have a later backup or an observer, use --from."
     );
     let has_lost = has_source && !kept.state.is_intact;
     let damaged = has_lost

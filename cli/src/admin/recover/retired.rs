@@ -46,7 +46,7 @@ pub(super) async fn delete(
         machine.delete(&retired.name).await?;
     }
     print_message(&format!(
-        "deleted the retired data in {}; `quorate status` lists any that other shards or observers have",
+        "deleted the retired data in {}; `quorate doctor` lists any that other shards or observers have",
         counted(chosen.len(), "folder")
     ));
     if format == Format::Json {
@@ -68,7 +68,9 @@ fn describe(retired: &Retired) -> String {
         format!("{}{}", counted(state.keys, "key"), last.unwrap_or_default())
     });
     match &retired.lacking {
-        None => format!("{contents}. The cluster has all its writes."),
+        None => format!(
+            "{contents}. The recovery has kept all its writes, so it matters only if keys were lost since."
+        ),
         Some(what) => format!("{contents}. It {what}."),
     }
 }

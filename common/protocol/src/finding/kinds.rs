@@ -42,7 +42,7 @@ crate::kinds! {
         "save them with `quorate backup FILE --from ADDRESS/retired/NAME`, and only then delete the data with \
          `quorate recover --delete-retired ADDRESS/retired/NAME`; see docs/runbooks/recover.md";
     RETIRED_DATA = "retired_data", Advice, Machine,
-        "Data that a recovery has set aside uses disk space. The cluster has all its writes.",
+        "Data that a recovery has set aside uses disk space. That recovery has kept all its writes.",
         "delete it with `quorate recover --delete-retired ADDRESS`";
     PREDECESSOR_RUNNING = "predecessor_running", Degraded, Cluster,
         "A cluster that a recovery has replaced still answers at an address that the recovery named. It may accept writes \

@@ -216,7 +216,7 @@ impl Retired {
         let delete = "quorate recover --delete-retired";
         match lacking {
             None => kinds::RETIRED_DATA
-                .found(format!("retired/{name} is no longer needed"))
+                .found(format!("retired/{name} is no longer needed, unless keys were lost since its recovery"))
                 .remedy(format!("delete it with `{delete} {address}`")),
             Some(what) => kinds::RETIRED_WRITES.found(format!("retired/{name} {what}")).remedy(format!(
                 "save it with `quorate backup FILE --from {source}`, and only then delete it with `{delete} {source}`; \

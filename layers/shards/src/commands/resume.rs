@@ -287,7 +287,7 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId], drops_outdated: bool) ->
     if !plan.lost.is_empty() {
         let _ = writeln!(
             text,
-            "No shard has a usable copy of {}: these keys are LOST, unless a backup contains them. Load \
+            "No shard has a usable copy of {}: these keys are LOST, unless a backup, an archive or retired data has them. Load \
              them afterwards with `quorate import FILE --shard {} --missing-only`.",
             ranges::show_all(&plan.lost),
             id.0
