@@ -69,6 +69,12 @@ impl Connection {
         let break_percent = rng.one_of(&[0, 3, 15]);
         Self { core, given, cluster: None, timer_at: None, calls: BTreeMap::new(), break_percent }
     }
+
+    /// Returns whether the client has the address of any process besides these.
+    pub(super) fn knows_other_than(&self, ends: &[Endpoint]) -> bool {
+        let known = self.given.iter().chain(self.core.nodes().values());
+        known.filter_map(|at| address::end_of(at)).any(|end| !ends.contains(&end))
+    }
 }
 
 impl World {

@@ -27,7 +27,11 @@ impl World {
             let what = format!("no recovery in {RECOVERY_MS} ms: {}", self.describe());
             return Some(Violation { checker: "recovery", what });
         }
-        let minority: Vec<_> = [self.spare_hosts(), self.spare_servers()].concat();
+        let mut minority: Vec<_> = [self.spare_hosts(), self.spare_servers()].concat();
+        // No client can find a majority of which it has never heard, as when a recovery has added its machines.
+        if !self.connections.iter().any(|it| it.knows_other_than(&minority)) {
+            minority.clear();
+        }
         for end in &minority {
             self.take_away(*end);
         }
