@@ -57,6 +57,14 @@ pub struct Place {
     pub value: Value,
 }
 
+impl Place {
+    /// Returns the key and the token, and frees the value.
+    #[must_use]
+    pub fn without_value(self) -> (Key, Revision) {
+        (self.key, self.token)
+    }
+}
+
 /// The result of [`LockQueue::wait_for_turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockWaitOutcome {
@@ -273,7 +281,8 @@ impl<'a> LockQueue<'a> {
         Range::prefix(&[self.name.as_bytes(), b"/"].concat().into())
     }
 
-    pub(crate) async fn read_with(
+    /// Like [`read`](Self::read), but can leave out the values.
+    pub async fn read_with(
         &self,
         keys_only: bool,
         options: ReadOptions,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::router::command::{ANSWER_BYTES_MAX, Delete, Operation, Put, Range, Txn};
-use quorate_client::router::{ChangeOptions, Changes, LockQueue, Place, held_condition};
+use quorate_client::router::{ChangeOptions, Changes, LockQueue, held_condition};
 use quorate_client::{Client, Error, Key, Lease, Revision, Value};
 
 use crate::caller::EtcdCaller;
@@ -66,9 +66,12 @@ async fn acquire(
     let queue = LockQueue::at(&caller.client, name);
     let value = Value::from(value);
     let place = queue.join(lease, value.clone(), ChangeOptions::default().timeout(TIMEOUT));
-    let Place { key, token: created, value: stored } = place.await.map_err(errors::of)?;
+    let place = place.await.map_err(errors::of)?;
+    let differs = place.value != value;
+    // The request has not paid for the stored value, so it must not keep it while it waits.
+    let (key, created) = place.without_value();
     let mut waiter = Waiter { caller: caller.clone(), key: key.clone(), created, acquired: false };
-    if stored != value {
+    if differs {
         // In etcd, a candidate that campaigns again proclaims its new value.
         let put = Put { value: Some(value), ..Put::touch(key.clone()) };
         caller.run(if_held(key.clone(), created, Operation::Put(put)), false).await?;
@@ -185,10 +188,12 @@ pub(crate) async fn observe(
     let mut last = None;
     loop {
         let (leader, as_of) = leader_of(&caller, &name).await?;
-        let kv = leader.as_ref().and_then(|leader| leader.kv.clone());
-        if let Some(leader) = leader.filter(|_| kv != last) {
+        // Nothing pays for the leader's value during the wait, so remember only which write it was.
+        let kv = leader.as_ref().and_then(|leader| leader.kv.as_ref());
+        let write = kv.map(|kv| (kv.key.clone(), kv.mod_revision));
+        if let Some(leader) = leader.filter(|_| write != last) {
             replies.send(&leader).await?;
-            last = kv;
+            last = write;
         }
         match Changes::new(&caller.client, LockQueue::at(&caller.client, &name).range(), as_of)
             .next()

@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use quorate_client::router::command::{ANSWER_BYTES_MAX, Txn};
-use quorate_client::router::{ChangeOptions, Leases, LockQueue, Place, Router, held_condition};
+use quorate_client::router::{
+    ChangeOptions, Leases, LockQueue, ReadOptions, Router, held_condition,
+};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision, Value};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -123,7 +125,8 @@ pub(super) async fn lock(
             "this lease has joined with another value, which cannot change; release the lock first";
         return Err(Problem::new(Code::Invalid, why));
     }
-    let Place { key, token, .. } = place;
+    // The request has not paid for the stored value, so it must not keep it while it waits.
+    let (key, token) = place.without_value();
     let client = caller.waiter();
     let queue = queue_of(&client, &uri);
     let outcome = async {
@@ -247,7 +250,7 @@ async fn hold_or_leave(
     (lease, token): (LeaseId, Revision),
 ) -> Result<LockState, Error> {
     loop {
-        let (items, _) = queue.read().await?;
+        let (items, _) = queue.read_with(true, ReadOptions::default()).await?;
         let before = match items.iter().position(|it| it.key == *key && it.created == token) {
             // Another request with this lease may have left the queue.
             None => {
