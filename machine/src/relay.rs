@@ -4,9 +4,10 @@ use std::future::pending;
 use std::net::IpAddr;
 
 use quorate_process::port::Port;
-use quorate_process::{Error, Process, open_files_max};
+use quorate_process::{Error, Process};
 use quorate_transport::Credentials;
-use quorate_transport::relay::forward::{Config, Relay, connections_max};
+use quorate_transport::admission::limits::{open_files_max, relay_connections_max};
+use quorate_transport::relay::forward::{Config, Relay};
 
 /// The minimum open file limit for relaying. With a lower limit, each target gets so few relay connections that a few
 /// stalled handshakes per second can lock out remote users.
@@ -34,7 +35,7 @@ pub(crate) fn start(
         credentials: Credentials::machine(process.tls()),
         servers,
         node,
-        connections_max: connections_max(open_files_max()),
+        connections_max: relay_connections_max(files),
     });
     process.spawn("relay", move || async move {
         work.await;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum, value_parser};
-use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
 
 use quorate_cli_io::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
 
@@ -16,10 +15,8 @@ const KEYS_MAX: i64 = 10_000_000;
 /// The maximum number of clients, which equals the number of requests that one connection can have in flight.
 const CLIENTS_MAX: i64 = 4_096;
 
-/// The maximum number of connections. It is below a node's limit, [`CLIENT_CONNECTIONS_MAX`], so that other clients can
-/// still connect.
+/// The maximum number of connections.
 const CONNECTIONS_MAX: u32 = 500;
-const _: () = assert!((CONNECTIONS_MAX as usize) < CLIENT_CONNECTIONS_MAX);
 
 /// The maximum rate, in requests per second.
 const RATE_MAX: i64 = 1_000_000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::PROTOCOL_VERSION;
-use quorate_transport::admission::limits::{CLIENT_CONNECTIONS_MAX, limits};
+use quorate_transport::admission::limits::TableLimits;
 use quorate_transport::{
     CallError, ConnectError, Hello, KnownCluster, Link, Listener, Responder, Service, Traced,
     connect, serve_channel,
@@ -39,6 +39,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The disk of the test processes.
 const DISK_ID: DiskId = DiskId(3);
 
+/// The number of handshakes, and of connections, that a test process accepts.
+const ROOM: usize = 100;
+
 /// An acceptor that hands every request to the test.
 struct Process {
     address: String,
@@ -56,7 +59,8 @@ impl Process {
     async fn start_with(address: &str, disk_id: DiskId) -> Self {
         let cluster = KnownCluster::new(ClusterId(1));
         let port = TcpListener::bind(address).await.unwrap();
-        let mut listener = Listener::from_tcp(port, Service::OF_NODE, cluster, disk_id);
+        let mut listener = Listener::from_tcp(port, Service::OF_NODE, cluster, disk_id)
+            .with_limits(TableLimits::new(ROOM, ROOM));
         let address = listener.local_address().unwrap().to_string();
         let (into_inbox, inbox) = mpsc::unbounded_channel();
         let (into_ends, ends) = mpsc::unbounded_channel();
@@ -390,25 +394,20 @@ async fn a_peer_that_fell_silent_is_dialed_anew() {
 }
 
 #[tokio::test]
-async fn idle_connections_lock_nobody_out() {
-    let mut process = Process::start("127.0.0.1:0").await;
+async fn a_full_port_refuses_a_new_client_until_another_has_left() {
+    let process = Process::start("127.0.0.1:0").await;
     let address = process.address.clone();
-    let waiting = tokio::spawn({
-        let link = link(&address);
-        async move { call(&link, 1).await }
-    });
-    let (_, unanswered) = process.next().await;
-    let mut idle = Vec::new();
-    for _ in 0..CLIENT_CONNECTIONS_MAX + 10 {
-        idle.push(raw(&address).await);
-    }
     let running = process.echo();
-    assert_eq!(call(&link(&address), 2).await, Ok(2));
-    let first = within(idle[0].read(&mut [0; 1])).await;
-    assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
-    // This connection is older, but was not evicted because it has an unanswered call.
-    unanswered.send(ProbeResponse::Probe(1));
-    assert_eq!(within(waiting).await.unwrap(), Ok(1));
+    let mut crowd = Vec::new();
+    for _ in 0..ROOM {
+        crowd.push(link(&address));
+        assert_eq!(call(crowd.last().unwrap(), 1).await, Ok(1));
+    }
+    let refusal = call(&link(&address), 2).await.unwrap_err();
+    assert!(refusal.to_string().contains("too many connections"), "{refusal}");
+    assert_eq!(call(&crowd[0], 3).await, Ok(3));
+    crowd.pop();
+    within(async { while call(&link(&address), 4).await.is_err() {} }).await;
     running.abort();
 }
 
@@ -418,7 +417,7 @@ async fn a_flood_from_one_address_evicts_no_handshake_of_another() {
     let mut slow = TcpStream::connect(&process.address).await.unwrap();
     let began = std::time::Instant::now();
     let mut idle = Vec::new();
-    for _ in 0..limits().native.handshakes + 10 {
+    for _ in 0..ROOM + 10 {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
         idle.push(socket.connect(process.address.parse().unwrap()).await.unwrap());

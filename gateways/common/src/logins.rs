@@ -128,7 +128,8 @@ impl Logins {
         if !arrival.ticket.move_to(&caller.account) {
             return Err(LoginError::Busy);
         }
-        let count = visitor.slot.log_in(&caller.who).map_err(|_| LoginError::Busy)?;
+        let is_urgent = arrival.ticket.urgency == Urgency::Urgent;
+        let count = visitor.slot.admit(&caller.who, is_urgent).map_err(|_| LoginError::Busy)?;
         if is_new || count == LoginCount::First {
             let means = arrival.credentials.means();
             audit::login(&visitor.origin, &caller.who, format_args!("logged in with {means}"));

@@ -141,7 +141,7 @@ pub fn answer_bytes(txn: &Txn) -> usize {
 #[derive(Debug)]
 pub struct Ticket {
     pub visitor: Arc<Visitor>,
-    urgency: Urgency,
+    pub(crate) urgency: Urgency,
     /// The charge for the request without its body.
     head_bytes: usize,
     charge: Mutex<(Arc<Account>, Held)>,

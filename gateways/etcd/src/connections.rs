@@ -12,15 +12,12 @@ use hyper_util::server::conn::auto;
 use quorate_gateway::web::{Executor, Head, Protocol};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::admission::account::Urgency;
-use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::limits::{HEAD_BYTES_MAX, limits};
 
 use crate::methods::{self, Port};
 use crate::response::{Encoding, HttpResponse, ResponseBody, json_error_response};
 use crate::rpc::ResponseFuture;
 use crate::{errors, health};
-
-/// The maximum size of an HTTP/1 request head, and of a single read from the body.
-const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 
 /// The interval between pings on HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -28,11 +25,11 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 impl Protocol for Port {
     type Body = ResponseBody;
 
-    /// Clients keep idle connections open on purpose. They are still closed when the port is full.
+    /// Clients keep idle connections open on purpose.
     const IDLE_TIMEOUT: Option<Duration> = None;
 
     fn configure(mut server: auto::Builder<Executor>) -> auto::Builder<Executor> {
-        server.http1().header_read_timeout(None).max_buf_size(HTTP1_BUFFER_BYTES);
+        server.http1().header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX);
         server
             .http2()
             .timer(TokioTimer::new())

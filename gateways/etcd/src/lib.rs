@@ -72,7 +72,7 @@ use std::time::Duration;
 use quorate_client::router::Router;
 use quorate_gateway::{Caller, Feed, Logins, web};
 use quorate_metrics::Scrape;
-use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::limits::ETCD_PORT;
 use quorate_transport::admission::turns::Turns;
 use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::certificate::PortTls;
@@ -144,7 +144,7 @@ pub async fn serve(
     let counts = Counts::default();
     let port = Arc::new(Port { gateway: gateway.clone(), hosts, metrics, scrapes, counts });
     let tls = tls.map(|tls| (tls, Audience::Programs));
-    let serving = serve_each(listener, tls, limits().etcd, move |socket, visitor| {
+    let serving = serve_each(listener, tls, &ETCD_PORT, move |socket, visitor| {
         web::serve(port.clone(), HelloGuard::new(socket, *b"etcd"), visitor)
     });
     let mut tasks = JoinSet::new();

@@ -16,7 +16,7 @@ use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
 use quorate_gateway::{Arrival, Credentials, Logins};
 use quorate_transport::Tls;
 use quorate_transport::admission::account::Urgency;
-use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, limits};
+use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, HEAD_BYTES_MAX, HTTP_PORT};
 use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::port::serve_each;
 use quorate_transport::tls::Audience;
@@ -27,9 +27,6 @@ use tower_service::Service as _;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::{guard, health};
-
-/// The maximum size of a request head.
-const HEAD_BYTES_MAX: usize = 64 << 10;
 
 struct Http {
     gateway: Arc<Gateway>,
@@ -46,7 +43,7 @@ pub(crate) async fn serve(
     let serve =
         move |socket, visitor| web::serve(http.clone(), HelloGuard::new(socket, *b"HTTP"), visitor);
     let tls = tls.map(|tls| (PortTls::Cluster(tls), Audience::Web));
-    serve_each(listener, tls, limits().http, serve).await
+    serve_each(listener, tls, &HTTP_PORT, serve).await
 }
 
 impl Protocol for Http {

@@ -10,17 +10,12 @@ use hyper::server::conn::http1;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_metrics::Scrape;
-use quorate_transport::admission::limits::PortLimits;
+use quorate_transport::admission::limits::{HEAD_BYTES_MAX, HTTP_PORT};
 use quorate_transport::wire::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 
-/// Nobody logs in here, so every connection counts as a handshake.
-const LIMITS: PortLimits = PortLimits::new(32, 0);
-
 /// The time limit for a connection, which serves a single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-
-const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The metrics and readiness that a process reports. They contain only counts, never keys or values.
 #[derive(Debug)]
@@ -65,7 +60,7 @@ pub async fn serve_gauges(
     listener: TcpListener,
     gauges: impl Fn() -> Gauges + Clone + Send + Sync + 'static,
 ) -> Infallible {
-    quorate_transport::listen::port::serve_each(listener, None, LIMITS, move |stream, _| {
+    quorate_transport::listen::port::serve_each(listener, None, &HTTP_PORT, move |stream, _| {
         let gauges = gauges.clone();
         let service = hyper::service::service_fn(move |request| {
             std::future::ready(Ok::<_, Infallible>(gauges().answer(request.uri().path())))

@@ -25,6 +25,6 @@ mod notify;
 
 pub use error::Error;
 pub use options::{Child, Options, ProcessMode};
-pub use process::{Process, Role, exec_again, open_files_max, raise_open_files, same_command};
+pub use process::{Process, Role, exec_again, raise_open_files, same_command};
 pub use stop::Stop;
 pub use supervisor::{Fault, Restart, Supervisor, TaskError};

@@ -259,10 +259,3 @@ pub fn raise_open_files() {
     // If this fails, the connections above the limit fail with an error.
     let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
-
-/// Returns the maximum number of files that this process may have open.
-#[must_use]
-pub fn open_files_max() -> usize {
-    let limit = getrlimit(Resource::Nofile).current;
-    limit.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
-}

@@ -25,6 +25,7 @@ use quorate_transport::admission::audit;
 use quorate_transport::admission::audit::Origin;
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::table::pool;
 use quorate_transport::listen::own_node::ShardsReadCall;
 use quorate_transport::listen::recording;
 use quorate_transport::{KnownCluster, OwnNode, Responder};
@@ -324,6 +325,7 @@ impl Clients {
         };
         status.findings = self.own.progress().findings(&self.cluster);
         status.findings.extend(findings::of(status, host.settings(), &facts));
+        status.findings.extend(pool().finding());
         self.own.run_status_hooks(status);
     }
 

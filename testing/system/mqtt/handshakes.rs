@@ -116,7 +116,7 @@ async fn five_hundred_slow_devices_connect_at_once_on_their_first_attempt() {
 
 #[tokio::test]
 async fn a_flood_from_one_address_evicts_neither_slow_devices_nor_connected_ones() {
-    // With this limit, the MQTT port has 128 sockets.
+    // With this limit, the pool has 224 sockets.
     let gateway = TlsGateway::start(512);
     let flooder = 2;
     // These devices share the flooder's address, and their user has most of the port's connections.

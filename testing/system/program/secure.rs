@@ -17,10 +17,12 @@ use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{Change, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
-use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::limits::HTTP_PORT;
+use quorate_transport::admission::table::pool;
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::tls::MACHINE_NAME;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::expiry::issue_until;
 
@@ -195,25 +197,38 @@ fn garbage_and_replayed_handshakes_do_nothing() {
     machine.run_ok("machine", &["write", "k", "v"]);
 }
 
-/// Opens one more connection than the limit on concurrent handshakes, and sends nothing.
+/// Makes the pools of this process and its children small enough to fill within the timeout of a handshake.
+fn limit_files() {
+    let files = Some(2_048);
+    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).unwrap();
+}
+
+/// Opens more connections than the limit on concurrent handshakes from another address, and sends nothing.
 fn silent_connections(address: &str) -> Vec<TcpStream> {
-    (0..=limits().native.handshakes).map(|_| TcpStream::connect(address).unwrap()).collect()
+    let open = |_| {
+        let socket =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.bind(&std::net::SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
+        socket.connect(&address.parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
+        socket.into()
+    };
+    (0..=pool().usage().limits.handshakes_beside(0)).map(open).collect()
 }
 
 #[test]
 fn silent_connections_lock_nobody_out() {
+    limit_files();
     let machine = Machine::start();
-    let silent = [machine.server.clone(), machine.node()].map(|at| silent_connections(&at));
+    let _silent = [machine.server.clone(), machine.node()].map(|at| silent_connections(&at));
     machine.run_ok("machine", &["write", "k", "v"]);
-    for oldest in silent.iter().map(|silent| silent[0].local_addr().unwrap()) {
-        machine.wait_for_audit(&format!("handshakes are in progress address={oldest} "), 1);
-    }
+    machine.wait_for_audit("handshakes are in progress address=127.0.0.2:", 1);
 }
 
 /// Runs the accept code of the HTTP and etcd ports inside the test process, because a real machine does not use TLS for
 /// these ports on loopback.
 #[tokio::test]
 async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
+    limit_files();
     let machine = Machine::start();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -229,7 +244,7 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
             .tls
             .map(quorate_transport::listen::certificate::PortTls::Cluster)
             .zip(Some(quorate_transport::tls::Audience::Web)),
-        limits().http,
+        &HTTP_PORT,
         serve,
     ));
     let at = address.clone();
@@ -239,7 +254,7 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     // Nothing responds to the hello. Only the preceding TLS handshake matters.
     let _ = connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await;
     assert_eq!(peers.try_recv(), Ok("user alice".to_owned()));
-    let newest = silent.last().unwrap();
+    let newest = &silent[silent.len() / 2];
     newest.set_nonblocking(true).unwrap();
     assert!(newest.peek(&mut [0]).is_err(), "alice had to wait for the timeout of the others");
 }

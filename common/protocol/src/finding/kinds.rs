@@ -34,6 +34,9 @@ crate::kinds! {
         "More than 1 % of the recent log writes took longer than a quarter of `suspect_after`.",
         "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings set`, so that a \
          slow disk is not mistaken for a failed machine; see docs/runbooks/disk-problems.md";
+    CONNECTIONS_FULL = "connections_full", Warning, Machine,
+        "The machine has refused new clients in the last minute. Those that are connected stay.",
+        "give the machine more memory or a higher open file limit, or spread the clients over more machines or observers";
     DISK_LOW = "disk_low", Warning, Machine,
         "The disk lacks room for a full log, another checkpoint, and 1 GiB. A node stops when its disk is full.",
         "free some disk space, or enlarge the disk; see docs/runbooks/disk-problems.md";

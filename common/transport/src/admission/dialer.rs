@@ -8,13 +8,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_protocol::access::Principal;
 use tokio::time::{Sleep, sleep};
 
 use super::account::Account;
 use super::audit::Origin;
 use super::budget::{Budget, Held};
-use super::limits::{CONNECTION_BYTES_MAX, CONNECTION_CALLS_MIN, SHORT_BYTES_MAX};
-use super::table::{Rivals, Slot};
+use super::limits::{
+    CONNECTION_BYTES_MAX, CONNECTION_CALLS_MIN, CROWDED_CALLS_MIN, CROWDED_FACTOR, SHORT_BYTES_MAX,
+    limits,
+};
+use super::table::{Full, LoginCount, Rivals, Slot};
 
 /// The interval at which a connection without room looks again. Its own responses wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Dialer {
     pub(crate) origin: Origin,
     pub(crate) slot: Option<Slot>,
+    /// A client that has found the pool full, and still has the place of its handshake.
+    pub(crate) unplaced: Option<Principal>,
     /// A machine's part of the limit on such connections.
     pub(crate) machine_slot: Option<Held>,
     pub(crate) account: Option<Arc<Account>>,
@@ -41,6 +47,7 @@ impl Default for Dialer {
         Self {
             origin: Origin::default(),
             slot: None,
+            unplaced: None,
             machine_slot: None,
             account: None,
             rivals: None,
@@ -62,12 +69,32 @@ impl Dialer {
 
     /// Returns `Ready` when the next request may be read.
     pub(crate) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while self.requests.held() >= CONNECTION_CALLS_MIN * self.call_bytes
-            && !self.requests.has_room()
+        while !self.requests.has_room()
+            && self.requests.held() >= self.calls_min() * self.call_bytes
         {
             ready!(self.poll_pause(cx));
         }
         Poll::Ready(())
+    }
+
+    fn calls_min(&self) -> usize {
+        let held = self.account.as_ref().map_or(0, |it| it.requests.held());
+        if held < CROWDED_FACTOR * limits().user_bytes {
+            CONNECTION_CALLS_MIN
+        } else {
+            CROWDED_CALLS_MIN
+        }
+    }
+
+    /// Fails if the pool still has no place for the client, and its next request cannot do without one.
+    pub(crate) fn check_place(&mut self, is_urgent: bool) -> Result<(), Full> {
+        let Some((slot, who)) = self.slot.as_ref().zip(self.unplaced.as_ref()) else {
+            return Ok(());
+        };
+        if slot.admit(who, is_urgent)? != LoginCount::Unplaced {
+            self.unplaced = None;
+        }
+        Ok(())
     }
 
     /// Reserves memory for a long frame before it is read.

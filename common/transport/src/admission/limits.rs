@@ -6,15 +6,15 @@
 //! | --- | --- |
 //! | the state | 45 % up to 1 GiB, and 60 % of the rest |
 //! | requests and responses | 10 %, and a reserve of 1 % |
-//! | connections and handshakes, except those of devices | at most 17 % |
-//! | the growth of the etcd port's HTTP/2 connections | at most 2 % |
-//! | devices, and the messages that wait for them | at most 14 % |
+//! | the connections and handshakes of all ports | 60 % of what the state leaves, so a third up to 1 GiB |
+//! | the messages that wait for devices | at most 2.5 % |
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::memory;
 
+const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 /// With less memory than this, the limits shrink no further.
@@ -23,8 +23,38 @@ const MEMORY_BYTES_MIN: usize = 128 * MIB;
 /// With more memory than this, the limits on clients grow no further.
 const MEMORY_BYTES_MAX: usize = 40_960 * MIB;
 
-/// The number of client connections that a server or a node accepts if it has enough memory.
-pub const CLIENT_CONNECTIONS_MAX: usize = 512;
+/// The file descriptors that clients leave to the storage and to other machines, unless that is over half of all.
+const OWN_FILES: usize = 4_096;
+
+/// The charge for a connection whose client has not logged in.
+const HANDSHAKE_BYTES: usize = 52 * KIB;
+const HANDSHAKES_MAX: usize = 8_192;
+
+/// The maximum size of the head of an HTTP/1 request.
+pub const HEAD_BYTES_MAX: usize = 16 * KIB;
+
+/// The memory for a device's subscriptions that its connection pays for. That is enough for ten.
+pub const FIRST_SUBSCRIPTIONS_BYTES: usize = 8 * KIB;
+
+/// A port that speaks Quorate's own protocol, such as that of a server or a node.
+pub const NATIVE_PORT: PortKind =
+    PortKind { connections_max: 16_384, ..PortKind::new("native", 64 * KIB) };
+
+pub const HTTP_PORT: PortKind = PortKind {
+    replaces_idle: true,
+    ..PortKind::new("HTTP", 60 * KIB + HEAD_BYTES_MAX + 2 * GATEWAY_REQUEST_BYTES)
+};
+
+pub const ETCD_PORT: PortKind = PortKind::new("etcd", 124 * KIB + GATEWAY_REQUEST_BYTES);
+
+/// A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
+pub const DEVICE_PORT: PortKind = PortKind {
+    grace: Duration::from_secs(30),
+    ..PortKind::new("devices", 45 * KIB + FIRST_SUBSCRIPTIONS_BYTES)
+};
+
+/// The most connections that a target accepts through one relay.
+pub const RELAYED_CONNECTIONS_MAX: usize = 512;
 
 /// The maximum number of connections from other machines to one port. These connections are never evicted. The limit is
 /// far above what a cluster opens, and only bounds a fault.
@@ -47,6 +77,10 @@ pub const USER_IN_FLIGHT_MAX: usize = 256;
 /// The number of calls that a connection to a server or a node can have in flight even if its account is exhausted.
 /// This is that port's reserve for lease renewals and health checks.
 pub const CONNECTION_CALLS_MIN: usize = 16;
+
+/// The same once the account holds this multiple of its limit, so that one user's connections cannot fill a node's queues.
+pub const CROWDED_CALLS_MIN: usize = 2;
+pub const CROWDED_FACTOR: usize = 3;
 
 /// The size of each account's reserve for lease renewals and health checks.
 pub const RESERVE_BYTES: usize = MIB;
@@ -73,12 +107,17 @@ pub const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// A stream or a connection ends if its client reads nothing for this long while output is waiting.
 pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The same while other responses of its user wait for the room that the output holds.
+pub const CONTESTED_TIMEOUT: Duration = Duration::from_secs(5);
+
 const _: () = {
     // A few busy users leave room on a gateway's connection, and stay within their limit at the node.
     assert!(
         16 * USER_IN_FLIGHT_MAX <= REQUESTS_IN_FLIGHT_MAX && USER_IN_FLIGHT_MAX < USER_CALLS_MAX
     );
     assert!(SHORT_BYTES_MAX <= GATEWAY_REQUEST_BYTES);
+    let crowded = CROWDED_CALLS_MIN * NATIVE_PORT.connections_max;
+    assert!(CROWDED_FACTOR * USER_CALLS_MAX + crowded < 8 * USER_CALLS_MAX);
 };
 
 /// The limits that depend on the size of the memory.
@@ -97,58 +136,106 @@ pub struct Limits {
     pub call_bytes: usize,
     /// The maximum number of password checks for the HTTP and etcd ports that wait on behalf of one source address.
     pub source_logins: usize,
-    /// A port that speaks Quorate's own protocol, such as that of a server or a node.
-    pub native: PortLimits,
-    pub http: PortLimits,
-    pub etcd: PortLimits,
+    /// The pool of connections, if the process can open enough files.
+    pool: TableLimits,
     /// The most that a client can send on one connection to the etcd port before it is read.
     pub etcd_window_bytes: u32,
     /// The maximum number of requests and watches on one such connection. Some clients open a stream for each watch.
     pub etcd_streams: u32,
     /// The most input that a gateway reads from one connection before it serves the others.
     pub read_turn_bytes: usize,
-    /// A port for devices, if the process can open enough files.
-    pub devices: PortLimits,
     /// The most memory for messages that wait for connected devices.
     pub device_queue_bytes: usize,
 }
 
-/// The limits of one [`Table`](super::table::Table).
+/// What the [`Table`](super::table::Table) needs to know about the connections of a port.
 #[derive(Clone, Copy, Debug)]
-pub struct PortLimits {
-    /// The maximum number of clients that have not logged in.
-    pub handshakes: usize,
-    /// The maximum number of clients that have logged in.
-    pub connections: usize,
-    /// The maximum number of both together.
-    pub sockets: usize,
+pub struct PortKind {
+    pub name: &'static str,
+    /// The memory that a hostile client can hold with one connection and its first watch, apart from counted growth.
+    pub connection_bytes: usize,
+    /// With much memory, the charge rises so that only this many connections fit.
+    pub connections_max: usize,
     /// The age up to which a handshake is protected from sources that have about as many handshakes as its own.
     pub grace: Duration,
-    /// The most memory that all handshakes may keep beyond their typical size.
+    /// Whether a new client may replace an idle connection of its own user. Only a client that expects that is unharmed.
+    pub replaces_idle: bool,
+}
+
+impl PortKind {
+    #[must_use]
+    pub const fn new(name: &'static str, connection_bytes: usize) -> Self {
+        let grace = Duration::from_secs(2);
+        Self { name, connection_bytes, connections_max: usize::MAX, grace, replaces_idle: false }
+    }
+}
+
+/// The limits of one [`Table`](super::table::Table).
+#[derive(Clone, Copy, Debug)]
+pub struct TableLimits {
+    /// The number of clients that have not logged in for which there is always room.
+    pub handshakes: usize,
+    /// Whether a handshake has the [grace](PortKind::grace) of its port, and may borrow the room that connections do not
+    /// use. With few handshakes, a grace would make a lockout cheap.
+    pub has_grace: bool,
+    /// The most that all clients that have logged in are charged.
+    pub connection_bytes: usize,
+    /// The maximum number of those clients.
+    pub connections: usize,
+    /// The most memory that all handshakes may keep beyond their charge.
     pub handshake_growth_bytes: usize,
     /// The same for all connections.
     pub connection_growth_bytes: usize,
 }
 
-impl PortLimits {
+impl TableLimits {
+    /// Returns the limits of a small table, which only counts.
     #[must_use]
     pub const fn new(handshakes: usize, connections: usize) -> Self {
         Self {
             handshakes,
+            has_grace: false,
+            connection_bytes: connections.saturating_mul(MIB / 4),
             connections,
-            sockets: handshakes + connections,
-            grace: Duration::ZERO,
             handshake_growth_bytes: 0,
             connection_growth_bytes: 0,
         }
     }
 
-    /// Lowers the limits for a port that can use only this many file descriptors. Handshakes keep at least an eighth.
+    /// Returns the maximum number of handshakes beside connections with this total charge.
     #[must_use]
-    pub fn within(self, sockets: usize) -> Self {
-        let connections = self.connections.min(sockets - sockets.div_ceil(8));
-        Self { connections, sockets: self.sockets.min(sockets), ..self }
+    pub fn handshakes_beside(&self, connection_bytes: usize) -> usize {
+        let unused = self.connection_bytes.saturating_sub(connection_bytes);
+        let borrowed = unused / self.charge(&PortKind::new("", HANDSHAKE_BYTES));
+        if self.has_grace {
+            (self.handshakes + borrowed).min(HANDSHAKES_MAX)
+        } else {
+            self.handshakes
+        }
     }
+
+    /// Returns the charge for a connection. If file descriptors are scarcer than memory, it stands for one of those.
+    #[must_use]
+    pub fn charge(&self, kind: &PortKind) -> usize {
+        let connections = self.connections.min(kind.connections_max).max(1);
+        kind.connection_bytes.max(self.connection_bytes / connections)
+    }
+}
+
+/// Returns the maximum number of files that this process may have open.
+#[cfg(feature = "server")]
+#[must_use]
+pub fn open_files_max() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
+/// Returns the maximum number of relayed connections for a process with this open file limit. Each connection uses two
+/// file descriptors.
+#[must_use]
+pub fn relay_connections_max(open_files_max: usize) -> usize {
+    let spare = open_files_max.saturating_sub(OWN_FILES);
+    (spare / 4).max(open_files_max / 16).min(16_384)
 }
 
 /// Returns the limits of this process.
@@ -167,33 +254,43 @@ impl Limits {
         let scaled =
             |full: usize, full_at_mib: usize| (full * (memory / MIB) / full_at_mib).min(full);
         let user_bytes = (memory / 40).min(64 * MIB);
-        let handshakes = scaled(512, 2_048);
         // On a small machine, the program itself and its connections take a larger share.
         let set_aside = (memory_bytes / 4).min(256 * MIB as u64);
+        let state_bytes = (memory_bytes - set_aside) / 100 * 60;
+        let pool_bytes = (memory - (memory - (memory / 4).min(256 * MIB)) / 100 * 60) / 100 * 60;
+        let handshakes = (pool_bytes / 8 / HANDSHAKE_BYTES).min(HANDSHAKES_MAX);
+        let handshake_growth_bytes = scaled(16 * MIB, 4_096);
+        let connection_growth_bytes = memory / 64;
+        let growth_bytes = handshake_growth_bytes + connection_growth_bytes;
         Self {
-            state_bytes: (memory_bytes - set_aside) / 100 * 60,
+            state_bytes,
             client_bytes: memory / 10,
             user_bytes,
             reserve_bytes: (memory / 200).max(2 * RESERVE_BYTES),
             call_bytes: (user_bytes / USER_CALLS_MAX).max(SHORT_BYTES_MAX),
-            source_logins: handshakes / 2,
-            native: PortLimits::new(handshakes, scaled(CLIENT_CONNECTIONS_MAX, 2_048)),
-            http: PortLimits::new(handshakes, scaled(1_024, 4_096)),
-            etcd: PortLimits {
-                handshake_growth_bytes: scaled(16 * MIB, 4_096),
-                connection_growth_bytes: memory / 64,
-                ..PortLimits::new(handshakes, scaled(2_048, 4_096))
+            source_logins: (handshakes / 2).min(512),
+            pool: TableLimits {
+                handshakes,
+                has_grace: true,
+                connection_bytes: pool_bytes - handshakes * HANDSHAKE_BYTES - growth_bytes,
+                connections: usize::MAX,
+                handshake_growth_bytes,
+                connection_growth_bytes,
             },
             etcd_window_bytes: scaled(MIB, 2_048) as u32,
             etcd_streams: scaled(10_000, 1_024) as u32,
             read_turn_bytes: scaled(16 << 10, 1_024),
-            devices: PortLimits {
-                // A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
-                grace: Duration::from_secs(5),
-                ..PortLimits::new(scaled(8_192, 16_384), scaled(32_768, 16_384))
-            },
             device_queue_bytes: user_bytes,
         }
+    }
+
+    /// Returns the limits of the pool in a process with this open file limit.
+    #[must_use]
+    pub fn pool(&self, open_files_max: usize) -> TableLimits {
+        let files = open_files_max - 2 * relay_connections_max(open_files_max);
+        let sockets = files - OWN_FILES.min(files / 2);
+        let handshakes = self.pool.handshakes.min(sockets / 3);
+        TableLimits { handshakes, connections: sockets - handshakes, ..self.pool }
     }
 }
 
@@ -201,34 +298,43 @@ impl Limits {
 mod tests {
     use super::*;
 
-    /// The memory that a hostile peer can hold, apart from its requests and its counted growth.
-    const WEB_BYTES: usize = 124 << 10;
-    const NATIVE_BYTES: usize = 64 << 10;
-    const HANDSHAKE_BYTES: usize = 48 << 10;
-    const DEVICE_BYTES: usize = 45 << 10;
+    #[test]
+    fn a_gibibyte_serves_a_crowd_on_any_port() {
+        let pool = Limits::for_memory(1 << 30).pool(20_000);
+        // A native client connects to a server and to a node.
+        for (kind, crowd) in
+            [(HTTP_PORT, 3_000), (ETCD_PORT, 2_000), (NATIVE_PORT, 4_000), (DEVICE_PORT, 5_000)]
+        {
+            assert!(crowd * pool.charge(&kind) < pool.connection_bytes, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn clients_leave_file_descriptors_to_the_storage_the_peers_and_the_relay() {
+        for (files, own) in [(256, 100), (1_024, 400), (20_000, OWN_FILES), (131_072, OWN_FILES)] {
+            let pool = Limits::for_memory(1 << 40).pool(files);
+            let sockets = pool.handshakes + pool.connection_bytes / pool.charge(&DEVICE_PORT);
+            assert!(sockets + 2 * relay_connections_max(files) + own <= files, "{files}");
+        }
+    }
 
     #[test]
     fn the_limits_fit_together_at_every_size() {
         for memory in [256, 300, 512, 1_024, 2_048, 3_000, 4_096, 65_536].map(|mib| mib * MIB) {
             let limits = Limits::for_memory(memory as u64);
-            let of_port =
-                |it: PortLimits, bytes| it.connections * bytes + it.handshakes * HANDSHAKE_BYTES;
-            // A machine has a server and a node.
-            let ports = 2 * of_port(limits.native, NATIVE_BYTES)
-                + of_port(limits.http, WEB_BYTES)
-                + of_port(limits.etcd, WEB_BYTES);
-            let devices = limits.devices.sockets * DEVICE_BYTES + limits.device_queue_bytes;
-            assert!(ports <= memory / 100 * 17 && devices <= memory / 100 * 14, "{limits:?}");
-            let clients = limits.client_bytes + 2 * limits.reserve_bytes;
-            let growth = limits.etcd.handshake_growth_bytes + limits.etcd.connection_growth_bytes;
-            assert!(growth <= memory / 100 * 2, "{limits:?}");
+            let pool = limits.pool;
+            let growth = pool.handshake_growth_bytes + pool.connection_growth_bytes;
+            let ports = pool.handshakes * HANDSHAKE_BYTES + pool.connection_bytes + growth;
+            assert!(ports <= memory / 3, "{limits:?}");
+            let clients =
+                limits.client_bytes + 2 * limits.reserve_bytes + limits.device_queue_bytes;
             // A connection may use all its streams, and remember twice as many that were reset.
             assert!(
                 3 * limits.etcd_streams as usize * STREAM_GROWTH_BYTES
-                    < limits.etcd.connection_growth_bytes
+                    < pool.connection_growth_bytes
             );
             assert!(
-                limits.state_bytes as usize + clients + ports + growth + devices < memory,
+                limits.state_bytes as usize + clients + ports < memory / 100 * 96,
                 "{limits:?}"
             );
 
@@ -236,7 +342,7 @@ mod tests {
             assert!(3 * limits.user_bytes < limits.client_bytes, "{limits:?}");
             assert!(limits.user_bytes / limits.call_bytes <= USER_CALLS_MAX + 8, "{limits:?}");
             // Password guesses through a proxy leave handshakes for the proxy's other clients.
-            assert!(limits.source_logins < limits.http.handshakes.min(limits.etcd.handshakes));
+            assert!(limits.source_logins < pool.handshakes);
             // One turn of reading a connection does not make it hold more refusals than it may.
             let requests_per_turn = limits.read_turn_bytes / 32;
             assert!(requests_per_turn * REFUSAL_BYTES <= limits.reserve_bytes / 2, "{limits:?}");

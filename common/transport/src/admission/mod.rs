@@ -6,7 +6,7 @@
 //! | resource | mechanism | at the limit |
 //! | --- | --- | --- |
 //! | memory | an [`account`] for each owner, made of [`budget`]s | a request is refused or stays unread, and output waits |
-//! | sockets | a [`table`] for each port | a connection of the owner with the most is closed |
+//! | sockets | one [`table`] for all ports | a new client is refused, unless another owner has far more |
 //! | slow work, such as checking a password | [`turns`] | the owners take turns |
 //!
 //! [`limits`] has all the numbers, and derives them from the size of the `memory`. [`audit`] records who has logged in,

@@ -21,7 +21,9 @@ use crate::admission::account::accounts;
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::{Budget, PerKey};
 use crate::admission::dialer::Dialer;
-use crate::admission::limits::{MACHINE_CONNECTIONS_MAX, PortLimits, SHORT_BYTES_MAX, limits};
+use crate::admission::limits::{
+    MACHINE_CONNECTIONS_MAX, NATIVE_PORT, SHORT_BYTES_MAX, TableLimits, limits,
+};
 use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Full, Slot, Table};
 use crate::admission::turns::Turns;
@@ -112,7 +114,7 @@ impl Listener {
         cluster: KnownCluster,
         disk_id: DiskId,
     ) -> Self {
-        let port = Port::new(port, limits().native);
+        let port = Port::new(port, &NATIVE_PORT);
         let acceptor = Arc::new(Acceptor {
             policy: HelloPolicy { cluster, disk_id, served },
             turns: Arc::clone(&port.turns),
@@ -127,6 +129,13 @@ impl Listener {
             acceptor,
             keeper: None,
         }
+    }
+
+    /// Gives this port a table of its own, instead of the pool of the process.
+    #[must_use]
+    pub fn with_limits(mut self, limits: TableLimits) -> Self {
+        self.port.table = Arc::new(Table::new(limits));
+        self
     }
 
     /// Lets clients log in with the passwords of these users.
@@ -197,11 +206,11 @@ impl Listener {
     /// A relay cannot tell users apart, so each of its targets stays below its share of the relay and chooses which
     /// connections to close. A quarter of the share is left for the relay's dials.
     fn take_relayed_slot(&self, origin: Origin, relay: IpAddr, share: usize) -> Result<Slot, Full> {
-        let limits = PortLimits::new(share / 4, share / 2);
+        let limits = TableLimits::new(share / 4, share / 2);
         let of_relay = self.relayed.get(relay, || Table::new(limits));
         // The share shrinks when the cluster grows.
         of_relay.set_limits(limits);
-        let mut slot = of_relay.take(origin, Instant::now())?;
+        let mut slot = of_relay.take(origin, &NATIVE_PORT, Instant::now())?;
         slot.join(&self.port.table).map(|()| slot)
     }
 
@@ -414,7 +423,8 @@ impl Acceptor {
             return Ok(DialPurpose::Calls(who, dialer));
         }
         if who != Principal::Unauthenticated {
-            slot.log_in(&who)?;
+            // If the pool is full, the first request decides whether the client is served.
+            dialer.unplaced = slot.log_in(&who).err().map(|_| who.clone());
             // The peers of an extension connect in the same way as its users, and reconnect often.
             if service != Service::Extension {
                 audit::login(&origin, &who, format_args!("connected to the {service} service"));

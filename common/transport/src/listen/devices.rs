@@ -1,7 +1,7 @@
 //! A port for devices: many slow clients, which may support only TLS 1.2 and may be idle for a long time.
 //!
 //! A microcontroller needs seconds for a TLS handshake, and a whole fleet reconnects at once after an outage. Unlike
-//! the other [ports](crate::listen::port), this port therefore allows thousands of handshakes, for a long time each. Here a
+//! the other [ports](crate::listen::port), this port therefore allows a long time for each handshake. Here a
 //! *handshake* is everything from accepting the connection until the device has logged in.
 
 use std::convert::Infallible;
@@ -16,32 +16,26 @@ use tokio::time::timeout;
 use super::certificate::{PortTls, Secured};
 use super::port::{AcceptError, Port, Visitor, prepare_accepted, refuse};
 use crate::admission::audit::Origin;
-use crate::admission::limits::PortLimits;
+use crate::admission::limits::DEVICE_PORT;
 use crate::admission::owner::SourceAddress;
 use crate::admission::turns::Turns;
 use crate::tls::{Audience, Socket};
 
 /// The timeout for a device's TLS handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const HANDSHAKE_TIMEOUT: Duration = DEVICE_PORT.grace;
 
 /// The idle time before the first TCP keepalive probe to a device. It is long because a device may sleep to save its
 /// battery.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30 * 60);
 
-/// The number of devices that can wait to be accepted.
-const BACKLOG: i32 = 8_192;
-
 /// Serves each device in its own task.
 pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<PortTls>,
-    limits: PortLimits,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
-    // If this fails, the port keeps its shorter backlog. The operating system may also shorten it silently.
-    let _ = SockRef::from(&listener).listen(BACKLOG);
     let handshake = |stream, device, turns| secure(stream, device, tls.clone(), turns);
-    Port::new(listener, limits).serve(handshake, serve).await
+    Port::new(listener, &DEVICE_PORT).serve(handshake, serve).await
 }
 
 /// Configures the socket, and starts TLS if it is enabled.

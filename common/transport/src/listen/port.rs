@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::certificate::{Issuer, PortTls, Secured};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::Budget;
-use crate::admission::limits::PortLimits;
+use crate::admission::limits::PortKind;
 use crate::admission::owner::SourceAddress;
-use crate::admission::table::{Slot, Table};
+use crate::admission::table::{Slot, Table, pool};
 use crate::admission::turns::Turns;
 use crate::tls::socket::certificate_of;
 use crate::tls::{self, Audience, Socket, Tls};
@@ -33,6 +33,9 @@ const STEPS_MAX: usize = 8;
 /// The number of connections that are accepted before other tasks may run. Evicted connections close their sockets
 /// only then.
 const ACCEPTS_PER_TURN: u32 = 64;
+
+/// The number of clients that can wait to be accepted.
+const BACKLOG: i32 = 8_192;
 
 /// The timeout for each step of a handshake.
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
@@ -81,6 +84,7 @@ impl From<io::Error> for AcceptError {
 pub(crate) struct Port {
     pub(crate) listener: TcpListener,
     pub(crate) table: Arc<Table>,
+    kind: &'static PortKind,
     /// The turns of the TLS handshakes.
     pub(crate) turns: Arc<Turns<SourceAddress>>,
     accepted_in_turn: u32,
@@ -89,10 +93,18 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    pub(crate) fn new(listener: TcpListener, limits: PortLimits) -> Self {
+    pub(crate) fn new(listener: TcpListener, kind: &'static PortKind) -> Self {
+        // If this fails, the port keeps its shorter backlog. The operating system may also shorten it silently.
+        let _ = socket2::SockRef::from(&listener).listen(BACKLOG);
         let turns = Arc::new(Turns::new(STEPS_MAX, STEPS_MAX));
-        let table = Arc::new(Table::new(limits));
-        Self { listener, table, turns, accepted_in_turn: 0, resume_at: None }
+        Self {
+            listener,
+            table: Arc::clone(pool()),
+            kind,
+            turns,
+            accepted_in_turn: 0,
+            resume_at: None,
+        }
     }
 
     /// Waits for the next connection that gets a slot. Cancel-safe.
@@ -118,7 +130,7 @@ impl Port {
             })?;
             self.accepted_in_turn += 1;
             let origin = Origin::at(address);
-            if let Ok(slot) = self.table.take(origin, std::time::Instant::now()) {
+            if let Ok(slot) = self.table.take(origin, self.kind, std::time::Instant::now()) {
                 return Ok((stream, origin, slot));
             }
         }
@@ -157,6 +169,7 @@ impl Port {
                                     origin,
                                     slot,
                                     spare: Arc::new(Budget::new(1)),
+                                    first_watch: Arc::new(Budget::new(1)),
                                 }),
                             )
                         }
@@ -187,13 +200,15 @@ pub struct Visitor {
     pub slot: Slot,
     /// Room for one request whose source address has none. So no flood refuses a health check or a first login.
     pub spare: Arc<Budget>,
+    /// Held by the one watch that the charge for the connection includes.
+    pub first_watch: Arc<Budget>,
 }
 
 /// Serves each connection of another protocol in its own task.
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<(PortTls, Audience)>,
-    limits: PortLimits,
+    kind: &'static PortKind,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
     let handshake = |stream, dialer: Origin, turns: Arc<Turns<SourceAddress>>| {
@@ -211,7 +226,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
             }
         }
     };
-    Port::new(listener, limits).serve(handshake, serve).await
+    Port::new(listener, kind).serve(handshake, serve).await
 }
 
 /// Sets the options of an accepted socket.

@@ -324,7 +324,15 @@ where
                 return Poll::Pending;
             }
             match ready!(Pin::new(&mut self.connection).poll_next(cx)?) {
-                Some(Call::Request { id, deadline_ms, body }) => self.accept(id, deadline_ms, body),
+                Some(Call::Request { id, deadline_ms, body }) => {
+                    if let Err(full) = self.connection.dialer.check_place(body.is_urgent()) {
+                        self.is_closing = true;
+                        let detail = format!("{full}; see `quorate status`");
+                        Pin::new(&mut self.connection).start_send(Reply::Failed { id, detail })?;
+                    } else {
+                        self.accept(id, deadline_ms, body);
+                    }
+                }
                 None => return Poll::Ready(Ok(())),
             }
         }

@@ -24,7 +24,7 @@ use super::targets::Targets;
 pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::PerKey;
-use crate::admission::limits::PortLimits;
+use crate::admission::limits::{NATIVE_PORT, RELAYED_CONNECTIONS_MAX, TableLimits};
 use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table};
 use crate::admission::turns::Turns;
@@ -38,7 +38,7 @@ use crate::tls::{Socket, into_tcp};
 use crate::wire::hello::Hello;
 
 /// The most connections that a target is allotted. Its own limit is half of that.
-const SHARE_MAX: usize = 2 * crate::admission::limits::CLIENT_CONNECTIONS_MAX;
+const SHARE_MAX: usize = 2 * RELAYED_CONNECTIONS_MAX;
 
 /// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
 const SHARE_MIN: usize = 16;
@@ -62,15 +62,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of characters of an error in a response. Each character takes at most four bytes.
 const REASON_CHARS_MAX: usize = 250;
-
-/// Returns the maximum number of relayed connections for a process with this open file limit. Each connection uses two
-/// file descriptors.
-#[must_use]
-pub fn connections_max(open_files_max: usize) -> usize {
-    // Leave file descriptors for the node and the gateways.
-    let spare = open_files_max.saturating_sub(4_096);
-    (spare / 4).max(open_files_max / 16).min(16_384)
-}
 
 /// The configuration of a relay.
 #[derive(Clone, Debug)]
@@ -140,7 +131,7 @@ impl Relay {
     /// clones of the relay are dropped.
     pub fn new(config: Config) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (clients, mut arrivals) = mpsc::unbounded_channel();
-        let table = Arc::new(Table::new(PortLimits::new(WAITING_MAX, config.connections_max)));
+        let table = Arc::new(Table::new(TableLimits::new(WAITING_MAX, config.connections_max)));
         let counters = Arc::new(Counters::default());
         let ports = Ports::default();
         let shared = Arc::new(RelayState {
@@ -162,11 +153,11 @@ impl Relay {
 
     #[must_use]
     pub fn counts(&self) -> RelayCounts {
-        let (connections, connections_max) = self.table.connections();
+        let usage = self.table.usage();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         RelayCounts {
-            connections: connections as u64,
-            connections_max: connections_max as u64,
+            connections: usage.connections as u64,
+            connections_max: usage.limits.connections as u64,
             relayed: read(&self.counters.relayed),
             refused: read(&self.counters.refused),
             failed: read(&self.counters.failed),
@@ -185,7 +176,7 @@ impl Relay {
 
     /// Takes over a client after its hello.
     pub(crate) fn take(&self, socket: Socket, origin: Origin, target: Target) {
-        if let Ok(slot) = self.table.take(origin, Instant::now()) {
+        if let Ok(slot) = self.table.take(origin, &NATIVE_PORT, Instant::now()) {
             // Sending fails only if the process is stopping.
             let _ = self.clients.send(Client { socket, origin, target, slot });
         }

@@ -43,6 +43,12 @@ pub trait Traced {
         None
     }
 
+    /// Returns whether the request is served even if the process has no room for its connection: a lease renewal, a
+    /// health check, or the search for the node that takes them.
+    fn is_urgent(&self) -> bool {
+        false
+    }
+
     /// Returns the approximate memory use of the decoded message, in addition to the length of its frame.
     fn overhead(&self) -> usize {
         0

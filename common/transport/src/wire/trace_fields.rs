@@ -36,6 +36,10 @@ impl Traced for Command {
 }
 
 impl Traced for KvRequest {
+    fn is_urgent(&self) -> bool {
+        matches!(self, Self::KeepAlive { .. } | Self::Status {} | Self::Coordinator {})
+    }
+
     fn rpc(&self) -> &'static str {
         match self {
             Self::Read { .. } => "store.read",
@@ -386,6 +390,10 @@ impl Traced for SourceResponse {
 }
 
 impl Traced for RegistryRequest {
+    fn is_urgent(&self) -> bool {
+        matches!(self, Self::Status {} | Self::Coordinator {})
+    }
+
     fn rpc(&self) -> &'static str {
         match self {
             Self::Register { .. } => "registry.register",

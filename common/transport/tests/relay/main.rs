@@ -14,7 +14,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::shard::Site;
-use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::admission::limits::RELAYED_CONNECTIONS_MAX;
 use quorate_transport::relay::forward::{Config, LOOKUP_PAUSE, WAITING_MAX};
 use quorate_transport::relay::{Member, RelayedError};
 use quorate_transport::wire::hello::HELLO_BYTES;
@@ -406,13 +406,13 @@ async fn clients_that_hold_connections_or_handshakes_lock_nobody_out() {
     let anybody = authority.root();
     let reach = || relay.relay(&anybody, (HOME, &Member::Beside), Service::Kv);
     let mut held = Vec::new();
-    for _ in 0..CLIENT_CONNECTIONS_MAX {
+    for _ in 0..RELAYED_CONNECTIONS_MAX {
         held.push(reach().await.unwrap());
     }
     let began = Instant::now();
     let mut direct = TcpStream::connect(&relay.address).await.unwrap();
     let mut stalled = Vec::new();
-    for _ in 0..=CLIENT_CONNECTIONS_MAX / 2 {
+    for _ in 0..=RELAYED_CONNECTIONS_MAX / 2 {
         stalled.push(raw_pipe(&relay).await);
     }
     assert_eq!(answerer(&mut reach().await.unwrap()).await, relay.address);

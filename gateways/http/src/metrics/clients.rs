@@ -3,6 +3,7 @@
 use quorate_metrics::Scrape;
 use quorate_transport::admission::account::accounts;
 use quorate_transport::admission::limits::limits;
+use quorate_transport::admission::table::pool;
 use quorate_transport::relay::forward::Relay;
 
 pub(super) fn render(scrape: &mut Scrape, relay: Option<&Relay>) {
@@ -10,6 +11,15 @@ pub(super) fn render(scrape: &mut Scrape, relay: Option<&Relay>) {
     scrape.gauge("quorate_client_bytes", help, accounts().held_bytes() as u64);
     let help = "Limit on the memory for the requests and responses of all clients.";
     scrape.gauge("quorate_client_bytes_max", help, limits().client_bytes as u64);
+    let usage = pool().usage();
+    let help = "Number of clients that have logged in, on all ports.";
+    scrape.gauge("quorate_connections", help, usage.connections as u64);
+    let help = "Memory that is set aside for those connections.";
+    scrape.gauge("quorate_connection_bytes", help, usage.connection_bytes as u64);
+    let help = "Limit on the memory for connections.";
+    scrape.gauge("quorate_connection_bytes_max", help, usage.limits.connection_bytes as u64);
+    let help = "Number of times that a client has found no room for its connection.";
+    scrape.counter("quorate_connections_refused_total", help, usage.refusals);
     let Some(counts) = relay.map(Relay::counts) else { return };
     let help = "Number of connections that this machine is relaying.";
     scrape.gauge("quorate_relay_connections", help, counts.connections);

@@ -28,9 +28,7 @@ use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
 use quorate_process::port::{Port, is_loopback, with_port};
-use quorate_transport::admission::limits::limits;
 use quorate_transport::listen::certificate::{CertificateFiles, PortCertificate, PortTls};
-use rustix::process::{Resource, getrlimit};
 use serde_json::Value as Json;
 
 pub use self::args::{DeviceCommand, ImportArgs, LimitArgs, NewDevice};
@@ -132,11 +130,6 @@ impl Mqtt {
                 "MQTT clients with a password can also connect to {address}, without TLS"
             ));
         }
-        // Leave file descriptors for the node, the relay and the other ports.
-        let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-        let of_relay = 2 * quorate_transport::relay::forward::connections_max(files);
-        let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
-        let limits = limits().devices.within(spare / ports.len());
         let hosts = assembly.hosts.clone();
         let connect = assembly.connector();
         let node = assembly.node.clone();
@@ -146,7 +139,7 @@ impl Mqtt {
             let mut listeners = Vec::new();
             for (port, tls, needs_login) in ports {
                 let socket = port.into_listener()?;
-                listeners.push(Listener { socket, tls, needs_login, limits, hosts: hosts.clone() });
+                listeners.push(Listener { socket, tls, needs_login, hosts: hosts.clone() });
             }
             match serve(listeners, connect()?, node, monitor).await? {}
         })?;

@@ -28,7 +28,7 @@ use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
 /// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
 
-/// The timeout for receiving a device's CONNECT. It can be long, because a full port evicts silent connections.
+/// The timeout for receiving a device's CONNECT.
 const CONNECT_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// The timeouts for this gateway to become ready, and for a device's login. After either, the device should try another
@@ -136,7 +136,8 @@ async fn wait_and_log_in(
     gateway.wanted.notify_one();
     let mut is_running = gateway.is_running.subscribe();
     drop(timeout(READY_TIMEOUT, is_running.wait_for(|it| *it)).await.map_err(unavailable)?);
-    visitor.slot.log_in(&logged_in.who).map_err(|_| ConnectAckReason::ServerUnavailable)?;
+    let placed = visitor.slot.take_over(&logged_in.who, &connect.client_id);
+    placed.map_err(|_| ConnectAckReason::ServerUnavailable)?;
     Ok(logged_in)
 }
 

@@ -31,7 +31,6 @@ use std::sync::Arc;
 use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
-use quorate_transport::admission::limits::PortLimits;
 use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::certificate::PortTls;
 use quorate_transport::listen::devices::serve_devices;
@@ -49,7 +48,6 @@ pub struct Listener {
     pub tls: Option<PortTls>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
-    pub limits: PortLimits,
     /// The host names under which a web page may use WebSocket without a password.
     pub hosts: Vec<String>,
 }
@@ -69,7 +67,7 @@ pub async fn serve(
 ) -> io::Result<Infallible> {
     let gateway = Gateway::new(client, node, monitor);
     let mut ports = JoinSet::new();
-    for Listener { socket, tls, needs_login, limits, hosts } in listeners {
+    for Listener { socket, tls, needs_login, hosts } in listeners {
         let port = Arc::new(Port {
             gateway: gateway.clone(),
             hosts: Hosts {
@@ -84,7 +82,7 @@ pub async fn serve(
             },
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
-        ports.spawn(serve_devices(socket, tls, limits, serve));
+        ports.spawn(serve_devices(socket, tls, serve));
     }
     tokio::select! {
         Some(Err(panicked)) = ports.join_next() => Err(panicked.into()),

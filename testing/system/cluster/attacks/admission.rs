@@ -320,18 +320,21 @@ fn a_health_check_succeeds_even_from_an_address_whose_reserve_is_used_up() {
 fn idle_connections_of_one_address_do_not_evict_a_slow_client_at_another() {
     block_on(async {
         quorate_process::raise_open_files();
-        let machine = Machine::with_passwords().await;
-        for (address, limits) in [(&machine.http, limits().http), (&machine.etcd, limits().etcd)] {
+        let mut machine = Machine::with_passwords().await;
+        machine.kill();
+        super::limit_files(&mut machine);
+        machine.start_alone(&[]).await;
+        for address in [&machine.http, &machine.etcd] {
             let mut slow = connect(address, FRIEND).await.unwrap();
             // A first request stops the timeout of a silent connection. Without a login, it stays a handshake.
             let ask = b"OPTIONS /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
             slow.write_all(ask).await.unwrap();
             assert!(slow.read(&mut [0; 4_096]).await.unwrap() > 0);
             let mut idle = Vec::new();
-            for _ in 0..limits.sockets + 100 {
+            for _ in 0..2 * super::pool_size() {
                 idle.push(connect(address, FOE).await.unwrap());
             }
-            assert!(matches!(idle[0].read(&mut [0]).await, Ok(0) | Err(_)));
+            assert!(matches!(idle.last_mut().unwrap().read(&mut [0]).await, Ok(0) | Err(_)));
             slow.write_all(ask).await.unwrap();
             assert!(slow.read(&mut [0; 4_096]).await.unwrap() > 0, "{address}");
         }

@@ -12,3 +12,18 @@ mod ending;
 mod keeping;
 mod neighbours;
 mod unauthenticated;
+
+use quorate_harness::attacks::machine::Machine;
+use quorate_transport::admission::limits::limits;
+
+/// An open file limit with which a test can fill the pool of connections.
+const FILES_MAX: usize = 1_024;
+
+fn limit_files(machine: &mut Machine) {
+    machine.launch_with(vec!["prlimit".to_owned(), format!("--nofile={FILES_MAX}")]);
+}
+
+/// Returns the number of connections that a machine accepts after [`limit_files`].
+fn pool_size() -> usize {
+    limits().pool(FILES_MAX).connections
+}

@@ -13,10 +13,10 @@ use quorate_harness::attacks::web::{self, Connection};
 use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Role};
 use quorate_protocol::time::Millis;
-use quorate_transport::admission::limits::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{KnownCluster, Link, Service};
 use tokio::task::JoinSet;
 
+use super::{limit_files, pool_size};
 use crate::block_on;
 
 /// The maximum growth of a machine's memory during an attack.
@@ -31,7 +31,7 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::stale(Txn::get("app/k")) };
     let mut waiting = JoinSet::new();
-    for _ in 0..CLIENT_CONNECTIONS_MAX + 20 {
+    for _ in 0..pool_size() + 20 {
         let link = Link::<KvRequest, KvResponse>::new(&machine.node, Service::Kv, known.clone());
         let link = Rc::new(link);
         let request = KvRequest::Read { read: read.clone(), user: None };
@@ -43,7 +43,7 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
         let _ = link.call(KvRequest::Status {}, SHORT_TIMEOUT).await;
     }
     while waiting.try_join_next().is_some() {}
-    assert!(waiting.len() >= CLIENT_CONNECTIONS_MAX - 10, "only {} reads wait", waiting.len());
+    assert!(waiting.len() >= pool_size() - 10, "only {} reads wait", waiting.len());
     waiting
 }
 
@@ -51,6 +51,7 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
 fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
     block_on(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);
+        machines.iter_mut().for_each(limit_files);
         let cluster = Machine::found(&mut machines).await;
         let mut waiting = Vec::new();
         for machine in &machines {

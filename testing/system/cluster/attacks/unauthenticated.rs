@@ -80,7 +80,6 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
         {
             let idle: Vec<_> = (0..count).map(|_| TcpStream::connect(address).unwrap()).collect();
             assert_eq!(web::get(address, path, "").0, 200);
-            // The port is at its connection limit by now, so the new connection has displaced another one.
             let newest = idle.last().unwrap();
             newest.set_nonblocking(true).unwrap();
             assert!(newest.peek(&mut [0]).is_err(), "{path} had to wait for a timeout");
@@ -111,7 +110,7 @@ fn an_unauthenticated_client_gets_no_body_read_and_no_name_logged() {
         };
         assert!(log_in(8_000).contains("request is too large"));
         assert!(log_in(3_000).contains("authentication failed"));
-        let long = web::basic(&"x".repeat(20_000), "wrong");
+        let long = web::basic(&"x".repeat(10_000), "wrong");
         assert_eq!(web::get(&machine.http, "/v1/kv", &long).0, 401);
         let log = machine.log();
         assert!(log.contains("wrong password for user") && !log.contains(&"x".repeat(40)), "{log}");

@@ -9,11 +9,11 @@ fn origin() -> Origin {
 }
 
 fn slot(table: &Arc<Table>) -> Slot {
-    table.take(origin(), Instant::now()).unwrap()
+    table.take(origin(), &NATIVE_PORT, Instant::now()).unwrap()
 }
 
 fn table() -> Arc<Table> {
-    Arc::new(Table::new(PortLimits::new(1, 1)))
+    Arc::new(Table::new(TableLimits::new(1, 1)))
 }
 
 fn local() -> Acceptor {
@@ -138,17 +138,14 @@ async fn clients_cannot_lock_the_cluster_out() {
     let machine = Hello { flags: Hello::IS_MACHINE, ..from(Service::Kv, 1) };
     let machine = connect(&machine.encode(Status::Welcome)).await;
     assert!(machine.slot.is_none() && machine.account.is_none());
-    let idle = connect(&client).await.slot.unwrap();
-    // An idle connection can be evicted. A connection with an unanswered call cannot.
-    let held = connect(&client).await.slot.unwrap();
-    assert!(idle.is_evicted());
-    held.begin_requests(1);
-    let (outcome, answer) = dial_into(&table, &local, &client).await;
-    assert_refused(outcome, "too many connections");
-    assert_eq!(answer, Some((PROTOCOL_VERSION, 4, 1)));
+    let held = connect(&client).await;
+    let mut late = connect(&client).await;
+    assert_eq!([true, false].map(|is_urgent| late.check_place(is_urgent)), [Ok(()), Err(Full)]);
+    drop(late);
     connect(&peer(Service::Replica).encode(Status::Welcome)).await;
+    let mut late = connect(&client).await;
     drop(held);
-    connect(&client).await;
+    assert!(late.check_place(false).is_ok() && late.unplaced.is_none());
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
+use quorate_transport::admission::limits::FIRST_SUBSCRIPTIONS_BYTES;
 use rmqtt_codec::v5::{
     Packet, RetainHandling, SubscribeAck, SubscribeAckReason as Reason, SubscriptionOptions,
     UnsubscribeAck, UnsubscribeAckReason,
@@ -214,13 +215,14 @@ impl Connection {
     }
 
     /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
-    /// memory in the user's budget.
+    /// memory in the user's budget, except for the part that the connection pays.
     fn has_memory_for(&mut self, count: usize, bytes: usize, shared: &mut BrokerState) -> bool {
         let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
             return false;
         }
         let budget = || shared.accounts.of(&self.link.account).subscription_memory.hold(0);
+        let bytes = bytes.saturating_sub(FIRST_SUBSCRIPTIONS_BYTES);
         !self.link.who.is_limited() || self.terms.share.get_or_insert_with(budget).grow_to(bytes)
     }
 
