@@ -5,6 +5,7 @@
 //! proxy's other users. The cache grants no permission, because the store checks each call again.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,6 +34,9 @@ const KNOWN_MAX: usize = 1 << 12;
 /// The time after which a cached caller is checked with the store again.
 const CHECK_LASTS_MS: u64 = 1_000;
 
+/// A password that is used this often from one address is not hashed again, so guesses from there cannot delay it.
+const PASSWORD_LASTS_MS: u64 = 600_000;
+
 /// The timeout of each read of the store.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -56,14 +60,14 @@ impl From<Error> for LoginError {
 enum CacheKey {
     Certificate(Principal),
     Token(String),
-    /// The fields are the source, the user's name, and the lease that is renewed.
-    Password(SourceAddress, String, Option<String>),
+    /// The fields are the source and the user's name.
+    Password(SourceAddress, String),
 }
 
 #[derive(Debug)]
 struct Known {
     caller: Arc<Caller>,
-    password: Option<String>,
+    password: Option<(String, PasswordKey)>,
     checked_ms: AtomicU64,
 }
 
@@ -74,6 +78,7 @@ pub struct Logins {
     client: Router,
     node: OwnNode,
     known: Mutex<HashMap<CacheKey, Arc<Known>>>,
+    hasher: RandomState,
     /// Lets parallel requests with the same password wait for one check.
     checks: PerKey<(SourceAddress, String), tokio::sync::Mutex<()>>,
 }
@@ -89,7 +94,13 @@ pub struct Arrival {
 impl Logins {
     #[must_use]
     pub fn new(client: Router, node: OwnNode) -> Self {
-        Self { client, node, known: Mutex::default(), checks: PerKey::default() }
+        Self {
+            client,
+            node,
+            known: Mutex::default(),
+            hasher: RandomState::new(),
+            checks: PerKey::default(),
+        }
     }
 
     /// Charges a request of this size. Returns `None` if it must be refused.
@@ -144,17 +155,19 @@ impl Logins {
         visitor: &Visitor,
         (name, password): (&str, &str),
     ) -> Result<(String, u64), LoginError> {
-        let name = name.parse::<Name>().ok();
-        let account = source_account(visitor);
-        let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
-        let found = self.check_password(visitor, name.as_ref(), password).await?;
-        drop(waiting);
-        let Some((who, user, key)) = found else {
-            return Err(reject(visitor, name.as_ref()).await);
+        let credentials = Credentials::password(name, password);
+        let known = self.authenticate_password(visitor, &credentials, (name, password)).await?;
+        let name = known.caller.who.name().expect("a password belongs to a user");
+        let (_, key) = known.password.as_ref().expect("the login had a password");
+        // The password may have changed since it was cached.
+        let user = self.user(name).await?;
+        let Some((who, user)) = user.and_then(|it| Some((key.log_in(name.clone(), &it)?, it)))
+        else {
+            self.known.lock().remove(&cache_key(visitor, &credentials));
+            return Err(reject(visitor, Some(name)).await);
         };
-        self.check_with_store(&Caller::new((who.clone(), u64::MAX), &self.client, visitor)).await?;
         audit::login(&visitor.origin, &who, "was issued a token");
-        Ok(passwords::sign_token(&name.expect("it has a user"), &user, &key))
+        Ok(passwords::sign_token(name, &user, key))
     }
 
     /// Returns whether access control is on.
@@ -163,28 +176,15 @@ impl Logins {
     }
 
     fn find(&self, visitor: &Visitor, credentials: &Credentials) -> Option<Arc<Known>> {
-        let key = cache_key(visitor, credentials);
-        if let Some(known) = self.find_under(&key, credentials) {
-            return Some(known);
+        let known = self.known.lock().get(&cache_key(visitor, credentials))?.clone();
+        if let Credentials::Password { password, .. } = credentials {
+            let (right, _) = known.password.as_ref()?;
+            // A keyed hash keeps the time of the comparison from revealing the password.
+            let is_right = self.hasher.hash_one(right) == self.hasher.hash_one(password);
+            let unused_ms = now_ms().abs_diff(known.checked_ms.load(Ordering::Relaxed));
+            return (is_right && unused_ms < PASSWORD_LASTS_MS).then_some(known);
         }
-        let CacheKey::Password(source, name, Some(_)) = &key else { return None };
-        let known =
-            self.find_under(&CacheKey::Password(*source, name.clone(), None), credentials)?;
-        self.remember(key, known.clone());
-        Some(known)
-    }
-
-    fn find_under(&self, key: &CacheKey, credentials: &Credentials) -> Option<Arc<Known>> {
-        let mut all = self.known.lock();
-        let known = all.get(key)?;
-        if let Credentials::Password { password, .. } = credentials
-            && known.password.as_ref() != Some(password)
-        {
-            // Otherwise the cache would let an attacker test passwords without the cost of hashing them.
-            all.remove(key);
-            return None;
-        }
-        (!known.caller.login_time_left().is_zero()).then(|| known.clone())
+        (!known.caller.login_time_left().is_zero()).then_some(known)
     }
 
     fn remember(&self, key: CacheKey, known: Arc<Known>) {
@@ -229,30 +229,34 @@ impl Logins {
                     return Err(LoginError::InvalidToken);
                 }
             },
-            Credentials::Password { name, password, .. } => {
-                return self.authenticate_password(arrival, name, password).await;
+            credentials @ Credentials::Password { name, password } => {
+                let known = self.authenticate_password(visitor, credentials, (name, password));
+                return Ok(known.await?.caller.clone());
             }
         };
-        self.accept(login, arrival).await
+        Ok(self.accept(login, (visitor, &arrival.credentials), None).await?.caller.clone())
     }
 
     async fn authenticate_password(
         &self,
-        arrival: &Arrival,
-        text: &str,
-        password: &str,
-    ) -> Result<Arc<Caller>, LoginError> {
-        let visitor = &*arrival.ticket.visitor;
+        visitor: &Visitor,
+        credentials: &Credentials,
+        (text, password): (&str, &str),
+    ) -> Result<Arc<Known>, LoginError> {
+        if let Some(known) = self.find(visitor, credentials) {
+            return Ok(known);
+        }
         let name = text.parse::<Name>().ok();
         let account = source_account(visitor);
         let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
         let queue = (SourceAddress::of(visitor.origin.ip()), text.to_owned());
         let turn = self.checks.get(queue, Default::default).lock_owned().await;
-        if let Some(known) = self.find(visitor, &arrival.credentials) {
-            return Ok(known.caller.clone());
+        if let Some(known) = self.find(visitor, credentials) {
+            return Ok(known);
         }
-        if let Some((who, ..)) = self.check_password(visitor, name.as_ref(), password).await? {
-            return self.accept((who, u64::MAX), arrival).await;
+        if let Some((who, key)) = self.check_password(visitor, name.as_ref(), password).await? {
+            let password = Some((password.to_owned(), key));
+            return self.accept((who, u64::MAX), (visitor, credentials), password).await;
         }
         drop((waiting, turn));
         Err(reject(visitor, name.as_ref()).await)
@@ -262,21 +266,17 @@ impl Logins {
     async fn accept(
         &self,
         login: (Principal, u64),
-        arrival: &Arrival,
-    ) -> Result<Arc<Caller>, LoginError> {
-        let visitor = &arrival.ticket.visitor;
+        (visitor, credentials): (&Visitor, &Credentials),
+        password: Option<(String, PasswordKey)>,
+    ) -> Result<Arc<Known>, LoginError> {
         let caller = Arc::new(Caller::new(login, &self.client, visitor));
+        let verdict = self.check_with_store(&caller).await?;
+        let known = Arc::new(Known { caller, password, checked_ms: now_ms().into() });
         // If no node responds, the request continues and fails with the same error. Nothing is known about its caller.
-        if self.check_with_store(&caller).await? == Verdict::Unknown {
-            return Ok(caller);
+        if verdict == Verdict::Accepted {
+            self.remember(cache_key(visitor, credentials), known.clone());
         }
-        let password = match &arrival.credentials {
-            Credentials::Password { password, .. } => Some(password.clone()),
-            Credentials::Certificate | Credentials::Token(_) => None,
-        };
-        let known = Known { caller: caller.clone(), password, checked_ms: now_ms().into() };
-        self.remember(cache_key(visitor, &arrival.credentials), Arc::new(known));
-        Ok(caller)
+        Ok(known)
     }
 
     /// Fails if the store denies the caller all access.
@@ -306,11 +306,10 @@ impl Logins {
         visitor: &Visitor,
         name: Option<&Name>,
         password: &str,
-    ) -> Result<Option<(Principal, User, PasswordKey)>, Error> {
+    ) -> Result<Option<(Principal, PasswordKey)>, Error> {
         let Some(name) = name else { return Ok(None) };
         let Some(user) = self.user(name).await? else { return Ok(None) };
-        let found = passwords::check_password(name, &user, password, &visitor.origin).await;
-        Ok(found.map(|(who, key)| (who, user, key)))
+        Ok(passwords::check_password(name, &user, password, &visitor.origin).await)
     }
 
     /// Returns the token's user and expiry time, or `None` if the token is not valid.
@@ -351,8 +350,8 @@ fn cache_key(visitor: &Visitor, credentials: &Credentials) -> CacheKey {
     match credentials {
         Credentials::Certificate => CacheKey::Certificate(visitor.principal.clone()),
         Credentials::Token(token) => CacheKey::Token(token.clone()),
-        Credentials::Password { name, lease, .. } => {
-            CacheKey::Password(SourceAddress::of(visitor.origin.ip()), name.clone(), lease.clone())
+        Credentials::Password { name, .. } => {
+            CacheKey::Password(SourceAddress::of(visitor.origin.ip()), name.clone())
         }
     }
 }

@@ -33,9 +33,6 @@ pub enum Credentials {
     Password {
         name: String,
         password: String,
-        /// The lease that the request renews. Its login is cached separately, so that somebody who guesses the user's
-        /// password, and does not know the lease, cannot delay the renewal.
-        lease: Option<String>,
     },
 }
 
@@ -47,10 +44,9 @@ impl Credentials {
     }
 
     #[must_use]
-    pub fn password(name: &str, password: &str, lease: Option<&str>) -> Self {
+    pub fn password(name: &str, password: &str) -> Self {
         let name = truncated(name, NAME_BYTES_MAX + 4);
-        let lease = lease.map(|id| truncated(id, NAME_BYTES_MAX));
-        Self::Password { name, password: truncated(password, PASSWORD_BYTES_MAX), lease }
+        Self::Password { name, password: truncated(password, PASSWORD_BYTES_MAX) }
     }
 
     pub(crate) fn means(&self) -> &'static str {

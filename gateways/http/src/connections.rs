@@ -64,12 +64,12 @@ impl Protocol for Http {
 
     fn describe(request: &Request<Incoming>) -> Head {
         let path = request.uri().path();
-        let renewed = path.strip_prefix("/v1/leases/").and_then(|it| it.strip_suffix("/renew"));
-        let is_urgent = renewed.is_some() || health::is_probe(path);
+        let is_renewal = path.starts_with("/v1/leases/") && path.ends_with("/renew");
+        let is_urgent = is_renewal || health::is_probe(path);
         let header = request.headers().get(AUTHORIZATION);
         Head {
             credentials: header.map_or(Credentials::Certificate, |it| {
-                credentials(it.to_str().unwrap_or_default(), renewed)
+                credentials(it.to_str().unwrap_or_default())
             }),
             urgency: if is_urgent { Urgency::Urgent } else { Urgency::Ordinary },
             // A request here uses about twice the memory of a gRPC call.
@@ -94,7 +94,7 @@ impl Protocol for Http {
 }
 
 /// Parses an `Authorization` header. A malformed header is a wrong password.
-fn credentials(header: &str, renewed: Option<&str>) -> Credentials {
+fn credentials(header: &str) -> Credentials {
     let (scheme, rest) = header.split_once(' ').unwrap_or_default();
     if scheme.eq_ignore_ascii_case("Bearer") {
         return Credentials::token(rest.trim());
@@ -102,5 +102,5 @@ fn credentials(header: &str, renewed: Option<&str>) -> Credentials {
     let bytes = BASE64.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("Basic"));
     let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
     let (name, password) = text.split_once(':').unwrap_or_default();
-    Credentials::password(name, password, renewed)
+    Credentials::password(name, password)
 }

@@ -85,7 +85,7 @@ fn wrong_passwords_hold_up_no_other_user_of_their_proxy() {
 }
 
 #[test]
-fn a_known_password_gives_an_attacker_only_one_free_guess() {
+fn a_guess_does_not_make_a_known_password_wait_for_a_check() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         let read = |password| {
@@ -99,35 +99,7 @@ fn a_known_password_gives_an_attacker_only_one_free_guess() {
         };
         assert_eq!(([read_again(), read_again()], checks()), ([200; 2], 1));
         assert_eq!(read("wrong"), 401);
-        assert_eq!((read_again(), checks()), (200, 2));
-    });
-}
-
-#[test]
-fn guesses_at_a_password_do_not_make_the_renewals_of_its_user_wait_for_a_check() {
-    block_on(async {
-        let machine = Machine::with_passwords().await;
-        let grant = Change::Grant { lease: LeaseId(7), ttl: Millis(600_000), key: None };
-        machine
-            .client("bob")
-            .await
-            .router()
-            .command(grant, ChangeOptions::default())
-            .await
-            .unwrap();
-        let mut proxy = web::Connection::open(&machine.http);
-        let mut call = |request, password| {
-            proxy.send(request, &web::basic("bob", password), "");
-            proxy.response().0
-        };
-        let checks = || machine.log().matches("user bob logged in with a password").count();
-        let (read, renew) = ("GET /v1/kv?prefix=app/", "POST /v1/leases/l7/renew");
-        let statuses = [(read, PASSWORD), (renew, PASSWORD), (read, "wrong"), (renew, PASSWORD)];
-        assert_eq!(
-            statuses.map(|(request, password)| call(request, password)),
-            [200, 200, 401, 200]
-        );
-        assert_eq!(checks(), 1);
+        assert_eq!((read_again(), checks()), (200, 1));
     });
 }
 
