@@ -43,4 +43,4 @@ pub use in_process::connect;
 pub use logins::{Arrival, LoginError, Logins};
 pub use passwords::{check_password, reject_password};
 pub use subscriber::{Delivery, Subscriber};
-pub use ticket::{Caller, Credentials, PAGE_BYTES, Ticket, answer_bytes};
+pub use ticket::{Caller, Credentials, PAGE_BYTES, Ticket, answer_bytes, result_bytes};

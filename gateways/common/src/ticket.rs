@@ -1,12 +1,14 @@
 //! What a gateway knows about one request: its credentials, its caller, and its charge.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_admin::Access;
 use quorate_client::Error;
-use quorate_client::router::command::{ANSWER_BYTES_MAX, Range, Txn};
+use quorate_client::router::command::{
+    ANSWER_BYTES_MAX, Item, OperationResult, Range, Txn, TxnResult,
+};
 use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Principal};
 use quorate_protocol::metrics::now_ms;
@@ -123,14 +125,24 @@ impl Caller {
     }
 }
 
-/// Returns the room to reserve for the answer to a transaction. It is reserved before the transaction runs, because one
-/// that has changed keys can no longer be refused.
+/// Returns the largest answer to a transaction. If the transaction writes, this much is reserved before it runs,
+/// because one that has changed keys can no longer be refused.
 #[must_use]
 pub fn answer_bytes(txn: &Txn) -> usize {
     let reads = txn.footprints().filter(|it| it.reads && !it.counts);
     let each = reads
         .map(|it| if matches!(*it.range, Range::Key(_)) { PAGE_BYTES } else { ANSWER_BYTES_MAX });
     each.sum::<usize>().min(ANSWER_BYTES_MAX)
+}
+
+/// Returns the size of the keys and values that a transaction has read.
+#[must_use]
+pub fn result_bytes(result: &TxnResult) -> usize {
+    let each = result.results.iter().map(|result| match result {
+        OperationResult::Get(got) => got.items.iter().map(Item::bytes).sum(),
+        _ => size_of::<OperationResult>(),
+    });
+    each.sum()
 }
 
 /// The charge for one request. It lasts until the response is written, and keeps the connection busy.
@@ -141,6 +153,10 @@ pub struct Ticket {
     /// The charge for the request without its body.
     head_bytes: usize,
     charge: Mutex<(Arc<Account>, Held)>,
+    /// Set for a watch. The first one of a connection has the part of `head_bytes` that the connection pays.
+    watch: OnceLock<Option<Held>>,
+    /// The charge for a body whose length was announced.
+    upload: OnceLock<Held>,
 }
 
 impl Ticket {
@@ -151,7 +167,14 @@ impl Ticket {
     ) -> Arc<Self> {
         visitor.slot.begin_requests(1);
         let head_bytes = charge.1.amount();
-        Arc::new(Self { visitor: visitor.clone(), urgency, head_bytes, charge: Mutex::new(charge) })
+        Arc::new(Self {
+            visitor: visitor.clone(),
+            urgency,
+            head_bytes,
+            charge: Mutex::new(charge),
+            watch: OnceLock::new(),
+            upload: OnceLock::new(),
+        })
     }
 
     /// Charges the request to another account. Returns `false` if that account has no room.
@@ -171,14 +194,37 @@ impl Ticket {
         self.charge.lock().0.clone()
     }
 
+    /// Makes this request a watch, after its login. The charge for its connection includes `bytes` for one watch.
+    pub fn begin_watch(&self, bytes: usize) {
+        let included = self.watch.get_or_init(|| self.visitor.first_watch.try_hold(bytes));
+        let held = &mut self.charge.lock().1;
+        held.resize(held.amount().saturating_sub(included.as_ref().map_or(0, Held::amount)));
+    }
+
+    /// Charges a response that is not written yet.
+    #[must_use]
+    pub fn hold_response(&self, bytes: usize) -> Held {
+        let account = self.account();
+        let is_watch = self.watch.get().is_some();
+        if is_watch { account.watches.budget.hold(bytes) } else { account.responses.hold(bytes) }
+    }
+
+    /// Waits for room for a whole body, before any of it is read.
+    pub async fn reserve_body(&self, bytes: usize) {
+        let held = self.account().uploads.reserve(bytes).await;
+        self.upload.get_or_init(|| held);
+    }
+
     /// Charges the part of the body that is in memory. Returns `false` if the request must be refused.
     #[must_use]
     pub fn hold_body(&self, bytes: usize) -> bool {
         // The charge for the head includes a short body, so that the reserve is enough for a lease renewal.
         let more = bytes.saturating_sub(self.head_bytes / 2);
+        let included = self.watch.get().into_iter().flatten().map(Held::amount).sum();
+        let bytes = (self.head_bytes + more).saturating_sub(included);
         let held = &mut self.charge.lock().1;
-        held.shrink_to(self.head_bytes + more);
-        held.grow_to(self.head_bytes + more)
+        held.shrink_to(bytes);
+        held.grow_to(bytes)
     }
 
     /// Returns the owner of the request's turns.

@@ -7,7 +7,7 @@ use quorate_client::router::command::{
 };
 use quorate_client::router::{ChangeOptions, Level, ReadOptions};
 use quorate_client::{Error, Revision};
-use quorate_gateway::answer_bytes;
+use quorate_gateway::{answer_bytes, result_bytes};
 use quorate_protocol::range_index::RangeIndex;
 use quorate_protocol::shard::COMPACTION_KEY;
 
@@ -24,13 +24,17 @@ impl EtcdCaller {
         txn: Txn,
         serializable: bool,
     ) -> Result<(TxnResult, pb::ResponseHeader), Status> {
-        let _room = self.reserve_response(answer_bytes(&txn)).await?;
         if !txn.is_read() {
+            let _room = self.reserve_response(answer_bytes(&txn)).await?;
             return self.change(Command::Txn(txn)).await;
         }
         // Box the future of the read, so that it does not enlarge the future of a write.
-        let found = Box::pin(self.client.query(txn, self.key_options(serializable, None)));
-        let found = found.await.map_err(errors::of)?;
+        let read = || self.client.query(txn.clone(), self.key_options(serializable, None));
+        let found = Box::pin(
+            self.account.read((answer_bytes(&txn), TIMEOUT), read, |it| result_bytes(&it.result)),
+        );
+        let (found, _room) =
+            found.await.map_err(errors::of)?.ok_or_else(errors::too_many_requests)?;
         let header = self.header(found.result.revision);
         Ok((found.result, header))
     }

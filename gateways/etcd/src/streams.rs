@@ -114,7 +114,10 @@ impl<Resp: Message> Replies<Resp> {
             self.caller.wait_to_convert(frames.len()).await;
         }
         let piece = self.encoding.stream_messages(frames);
-        let held = self.caller.account.responses.hold(piece.len());
+        let held = match &self.caller.ticket {
+            Some(ticket) => ticket.hold_response(piece.len()),
+            None => self.caller.account.responses.hold(piece.len()),
+        };
         let sent = self.sender.send(Ok((piece, held))).await;
         sent.map_err(|_| Status::new(Code::Unavailable, "the client has disconnected"))
     }

@@ -19,6 +19,7 @@ use quorate_client::{Error, Revision};
 use quorate_gateway::{Delivery, FeedItem, Subscriber, WatchId};
 use quorate_transport::admission::account::Urgency;
 use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::GATEWAY_REQUEST_BYTES;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::caller::{EncodedEvent, EtcdCaller};
@@ -60,6 +61,7 @@ pub(crate) async fn watch(
     mut requests: Requests<pb::WatchRequest>,
     replies: Replies<pb::WatchResponse>,
 ) -> Result<(), Status> {
+    caller.ticket.iter().for_each(|it| it.begin_watch(GATEWAY_REQUEST_BYTES));
     let mut stream = WatchStream::new(caller, replies);
     let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -252,9 +254,9 @@ impl WatchStream {
     /// Sends the pending changes from the feed.
     async fn deliver(&mut self) -> Result<(), Status> {
         let bytes = self.subscriber.pending_bytes();
-        let mut room = match self.caller.account.try_reserve_response(bytes) {
+        let mut room = match self.caller.account.watches.try_reserve(bytes) {
             Some(room) => room,
-            None => Box::pin(self.caller.account.reserve_response(bytes)).await,
+            None => Box::pin(self.caller.account.watches.reserve(bytes)).await,
         };
         let deliveries = self.subscriber.take().await;
         room.shrink_to(deliveries.iter().map(Delivery::bytes).sum());

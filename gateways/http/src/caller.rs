@@ -102,6 +102,22 @@ impl HttpCaller {
         timeout(DEFAULT_TIMEOUT, reserving).await.map_err(|_| Problem::over_budget())
     }
 
+    /// Runs a read, and reserves room for its response. Keep that room until the handler returns.
+    pub(crate) async fn read<T, E, Read: Future<Output = Result<T, E>>>(
+        &self,
+        bytes_max: usize,
+        read: impl Fn() -> Read,
+        bytes_of: impl Fn(&T) -> usize,
+    ) -> Result<(T, Held), Problem>
+    where
+        Problem: From<E>,
+    {
+        self.account
+            .read((bytes_max, DEFAULT_TIMEOUT), read, bytes_of)
+            .await?
+            .ok_or_else(Problem::over_budget)
+    }
+
     /// Waits for a turn to query all machines.
     pub(crate) async fn turn_to_survey(&self) -> Turn {
         self.gateway.surveys.take(self.ticket.owner(&self.who)).await

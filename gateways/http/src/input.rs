@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -93,7 +93,13 @@ impl<S: Sync> FromRequest<S> for Upload {
 }
 
 async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem> {
-    let mut bytes = BytesMut::new();
+    let announced = body.size_hint().exact().and_then(|it| usize::try_from(it).ok());
+    let announced = announced.filter(|it| *it <= COMMAND_BYTES_MAX);
+    if let Some(length) = announced {
+        let reserving = timeout(BODY_TIMEOUT / 2, caller.ticket.reserve_body(length));
+        reserving.await.map_err(|_| Problem::over_budget())?;
+    }
+    let mut bytes = BytesMut::with_capacity(announced.unwrap_or(0));
     while let Some(frame) = body.frame().await {
         let frame =
             frame.map_err(|_| Problem::malformed("the body is incomplete; send it again"))?;
@@ -102,7 +108,7 @@ async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem
             let why = format!("the body is larger than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
             return Err(Problem::new(Code::Invalid, why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
-        if !caller.ticket.hold_body(bytes.len()) {
+        if announced.is_none() && !caller.ticket.hold_body(bytes.len()) {
             return Err(Problem::over_budget());
         }
     }

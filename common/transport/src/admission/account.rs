@@ -34,19 +34,72 @@ pub struct Account {
     pub requests: Arc<Budget>,
     /// The changes that wait for the account's watches. This is a part of `requests`.
     pub changes: Arc<Budget>,
+    /// The room in `requests` for the bodies of the HTTP port. Uploads that wait for it leave room for other requests.
+    pub uploads: Room,
     /// Responses that are being built, or that the client has not read.
     pub responses: Arc<Budget>,
+    /// The room in `responses` for the changes that watches send, which is at most half of it.
+    pub watches: Room,
     /// The calls that this process's node is running on behalf of gateways and observers. A node never cancels a call,
     /// so it can outlive the request that has caused it.
     pub running: Arc<Budget>,
     /// The reads and changes that this process's gateways have sent to the cluster. Further requests wait.
     pub in_flight: Semaphore,
+    /// Bounds the results that running reads may return, in KiB. A result is charged only when it has arrived.
+    reading: Semaphore,
+    reading_kib: usize,
     reserve: Arc<Budget>,
-    /// The queue of the responses that wait for room.
-    queue: tokio::sync::Mutex<()>,
+    /// The room in `responses` for all others.
+    answers: Room,
     /// The number of password checks that wait, in all and for each user name.
     logins: Arc<Budget>,
     logins_as: PerKey<Option<Name>, Budget>,
+}
+
+/// A budget for bodies or responses, and the queue of those that wait for it.
+#[derive(Debug)]
+pub struct Room {
+    pub budget: Arc<Budget>,
+    queue: tokio::sync::Mutex<()>,
+}
+
+impl Room {
+    fn of(budget: Arc<Budget>) -> Self {
+        Self { budget, queue: tokio::sync::Mutex::default() }
+    }
+
+    /// Waits until there is room for this size, and reserves it. A short body or response never waits.
+    ///
+    /// The caller must not hold other responses or a turn meanwhile, because the wait lasts until clients read.
+    pub async fn reserve(&self, bytes: usize) -> Held {
+        if bytes <= GATEWAY_REQUEST_BYTES {
+            return self.budget.hold(0);
+        }
+        let _first = self.queue.lock().await;
+        while !self.has_room() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.budget.hold(bytes)
+    }
+
+    /// Like [`reserve`](Self::reserve), but returns `None` instead of waiting.
+    #[must_use]
+    pub fn try_reserve(&self, bytes: usize) -> Option<Held> {
+        if bytes <= GATEWAY_REQUEST_BYTES {
+            return Some(self.budget.hold(0));
+        }
+        let _first = self.queue.try_lock().ok()?;
+        self.has_room().then(|| self.budget.hold(bytes))
+    }
+
+    /// There is always room for one long response, whatever other accounts hold. Short ones do not count for that.
+    fn has_room(&self) -> bool {
+        self.budget.held() <= GATEWAY_REQUEST_BYTES || self.budget.has_room()
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.has_room() && self.queue.try_lock().is_err()
+    }
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,14 +178,19 @@ impl Accounts {
 impl Account {
     fn new(parts: [Arc<Budget>; 3], reserve: Arc<Budget>, limits: &Limits) -> Self {
         let [requests, responses, running] = parts;
+        let reading_kib = limits.user_bytes >> 10;
         Self {
             changes: requests.part(usize::MAX),
+            uploads: Room::of(requests.part(usize::MAX)),
+            watches: Room::of(responses.part(usize::MAX)),
+            answers: Room::of(Arc::clone(&responses)),
             requests,
             responses,
             running,
             in_flight: Semaphore::new(USER_IN_FLIGHT_MAX),
+            reading: Semaphore::new(reading_kib),
+            reading_kib,
             reserve,
-            queue: tokio::sync::Mutex::default(),
             logins: Arc::new(Budget::new(limits.source_logins)),
             logins_as: PerKey::default(),
         }
@@ -159,33 +217,51 @@ impl Account {
         })
     }
 
-    /// Waits until there is room for a gateway's response of this size, and reserves it. A short response never waits.
-    ///
-    /// The caller must not hold other responses or a turn meanwhile, because the wait lasts until clients read.
+    /// Reserves [`Room`] for a response that is no watch's.
     pub async fn reserve_response(&self, bytes: usize) -> Held {
-        if bytes <= GATEWAY_REQUEST_BYTES {
-            return self.responses.hold(0);
-        }
-        let _first = self.queue.lock().await;
-        while !self.has_room_for_response() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        self.responses.hold(bytes)
+        self.answers.reserve(bytes).await
     }
 
     /// Like [`reserve_response`](Self::reserve_response), but returns `None` instead of waiting.
     #[must_use]
     pub fn try_reserve_response(&self, bytes: usize) -> Option<Held> {
-        if bytes <= GATEWAY_REQUEST_BYTES {
-            return Some(self.responses.hold(0));
-        }
-        let _first = self.queue.try_lock().ok()?;
-        self.has_room_for_response().then(|| self.responses.hold(bytes))
+        self.answers.try_reserve(bytes)
     }
 
-    /// An account can always have one long response, whatever the others hold. Short ones do not count for that.
+    /// Runs a read of at most `bytes_max`, and reserves room for its response. Most results are short, and need none. Nothing pays for a result
+    /// during a wait, so it is dropped, and read again afterwards. Returns `None` if there is no room within `timeout`.
+    pub async fn read<T, E, Read: Future<Output = Result<T, E>>>(
+        &self,
+        (bytes_max, timeout): (usize, Duration),
+        read: impl Fn() -> Read,
+        bytes_of: impl Fn(&T) -> usize,
+    ) -> Result<Option<(T, Held)>, E> {
+        let mut reserved: Option<Held> = None;
+        loop {
+            let turn = self.reading.acquire_many((bytes_max >> 10).min(self.reading_kib) as u32);
+            let Ok(turn) = tokio::time::timeout(timeout, turn).await else { return Ok(None) };
+            let found = read().await?;
+            drop(turn);
+            let bytes = bytes_of(&found);
+            reserved.iter_mut().for_each(|room| room.resize(bytes));
+            if let Some(room) = reserved.or_else(|| self.try_reserve_response(bytes)) {
+                return Ok(Some((found, room)));
+            }
+            drop(found);
+            let reserving = Box::pin(tokio::time::timeout(timeout, self.reserve_response(bytes)));
+            let Ok(room) = reserving.await else { return Ok(None) };
+            reserved = Some(room);
+        }
+    }
+
     pub(crate) fn has_room_for_response(&self) -> bool {
-        self.responses.held() <= GATEWAY_REQUEST_BYTES || self.responses.has_room()
+        self.answers.has_room()
+    }
+
+    /// Returns whether a response waits for room.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        self.answers.is_awaited() || self.watches.is_awaited()
     }
 
     /// Counts a login that waits for its password check, or for the delay after it. `user` is `None` for the delay.
@@ -260,6 +336,19 @@ mod tests {
         let wait = |name: &str| proxy.wait_for_login(name.parse().ok());
         let _guesses: Vec<_> = std::iter::from_fn(|| wait("ann")).collect();
         assert!(wait("bob").is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_leave_half_of_the_room_and_a_short_read_needs_none() {
+        let accounts = small();
+        let ann = user(&accounts, "ann");
+        let _changes = Vec::from_iter(std::iter::from_fn(|| ann.watches.try_reserve(2 * REQUEST)));
+        assert!(ann.responses.held() <= accounts.limits.user_bytes / 2 + 2 * REQUEST);
+        let _unread = ann.try_reserve_response(accounts.limits.user_bytes).unwrap();
+        for (bytes, is_served) in [(1, true), (1 << 20, false)] {
+            let read = ann.read((1 << 20, POLL_INTERVAL), async || Ok::<_, ()>(bytes), |it| *it);
+            assert_eq!(read.await.unwrap().is_some(), is_served);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,8 @@
 //!
 //! hyper asks for the next piece of a body only when the client has room for it. A piece that stays the last one for
 //! [`UNREAD_TIMEOUT`] therefore shows a client that does not read. Dropping the task that sends the body then resets
-//! that one stream of an HTTP/2 connection, whose other streams may belong to other users.
+//! that one stream of an HTTP/2 connection, whose other streams may belong to other users. If other responses wait for
+//! the room that the piece holds, [`CONTESTED_TIMEOUT`] is enough.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -16,9 +17,12 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Response, Version};
+use quorate_transport::admission::account::Account;
 use quorate_transport::admission::budget::Held;
-use quorate_transport::admission::limits::{GATEWAY_REQUEST_BYTES, UNREAD_TIMEOUT};
-use tokio::time::{Sleep, sleep};
+use quorate_transport::admission::limits::{
+    CONTESTED_TIMEOUT, GATEWAY_REQUEST_BYTES, UNREAD_TIMEOUT,
+};
+use tokio::time::{Instant, sleep};
 
 use crate::ticket::Ticket;
 
@@ -30,10 +34,10 @@ thread_local! {
     static LAST: Cell<Progress> = const { Cell::new(Progress::None) };
 }
 
-#[derive(Clone, Copy)]
 enum Progress {
     None,
-    HandedOut,
+    /// The account pays for the piece, unless that is short.
+    HandedOut(Option<Arc<Account>>),
     /// The body has ended, or waits for its own source.
     NothingUnread,
 }
@@ -41,18 +45,28 @@ enum Progress {
 /// Runs a task that sends bodies, and drops it if its client stops reading.
 pub(super) async fn until_unread(sending: impl Future<Output = ()>) {
     let mut sending = pin!(sending);
-    let mut deadline: Option<Pin<Box<Sleep>>> = None;
+    let mut unread = None;
     poll_fn(|cx| {
         LAST.set(Progress::None);
         if sending.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        match LAST.get() {
+        match LAST.replace(Progress::None) {
             Progress::None => {}
-            Progress::HandedOut => deadline = Some(Box::pin(sleep(UNREAD_TIMEOUT))),
-            Progress::NothingUnread => deadline = None,
+            Progress::HandedOut(payer) => {
+                unread = Some((Box::pin(sleep(CONTESTED_TIMEOUT)), Instant::now(), payer));
+            }
+            Progress::NothingUnread => unread = None,
         }
-        deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.as_mut().poll(cx))
+        let Some((timer, since, payer)) = &mut unread else { return Poll::Pending };
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            if since.elapsed() >= UNREAD_TIMEOUT || payer.as_ref().is_some_and(|it| it.is_awaited())
+            {
+                return Poll::Ready(());
+            }
+            timer.as_mut().reset(Instant::now() + CONTESTED_TIMEOUT / 5);
+        }
     })
     .await;
 }
@@ -65,14 +79,16 @@ pub(super) enum Charge {
 }
 
 impl Charge {
-    fn attach_to(&self, bytes: Bytes) -> Bytes {
-        // The charge for the request covers a short piece.
-        let held = match self {
-            Self::Request(ticket) if bytes.len() > GATEWAY_REQUEST_BYTES / 2 => {
-                Some(ticket.account().responses.hold(bytes.len()))
-            }
+    /// Returns the ticket that pays for a piece. The charge for the request covers a short one.
+    fn payer_of(&self, bytes: &Bytes) -> Option<&Ticket> {
+        match self {
+            Self::Request(ticket) if bytes.len() > GATEWAY_REQUEST_BYTES / 2 => Some(ticket),
             _ => None,
-        };
+        }
+    }
+
+    fn attach_to(&self, bytes: Bytes) -> Bytes {
+        let held = self.payer_of(&bytes).map(|ticket| ticket.hold_response(bytes.len()));
         Bytes::from_owner(Charged { bytes, _charge: self.clone(), _held: held })
     }
 }
@@ -173,7 +189,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Output<B> {
                 None => return Poll::Ready(None),
             }
         }
-        LAST.set(Progress::HandedOut);
+        LAST.set(Progress::HandedOut(self.charge.payer_of(&self.rest).map(Ticket::account)));
         let piece = match self.rest.len() {
             ..=SLICE_BYTES => std::mem::take(&mut self.rest),
             _ => self.rest.split_to(SLICE_BYTES),
@@ -203,7 +219,6 @@ impl<B> Drop for Output<B> {
 mod tests {
     use http_body_util::{BodyExt as _, Full};
     use quorate_transport::admission::budget::Budget;
-    use tokio::time::Instant;
 
     use super::*;
 

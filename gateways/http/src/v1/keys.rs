@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use quorate_client::router::Router;
 use quorate_client::router::command::{
-    Compare, Get, Lifetime, Operation, Put, Range, Relation, Target, Txn, TxnResult,
+    Compare, Get, Item, Lifetime, Operation, Put, Range, Relation, Target, Txn, TxnResult,
 };
 use quorate_client::{Key, Revision};
 use quorate_gateway::PAGE_BYTES;
@@ -86,8 +86,9 @@ pub(super) async fn read_key(
     let wanted = Tag::of(headers, &IF_MATCH)?;
     let known = Tag::of(headers, &IF_NONE_MATCH)?;
     let get = Get { at: at.map(|it| it.0), ..Get::of(Range::Key(key.clone())) };
-    let _room = caller.reserve_response(PAGE_BYTES).await?;
-    let (mut got, _) = caller.client.get(get, read_options(level)).await?;
+    let read = || caller.client.get(get.clone(), read_options(level));
+    let ((mut got, _), _room) =
+        caller.read(PAGE_BYTES, read, |(got, _)| got.items.iter().map(Item::bytes).sum()).await?;
     let item = got.items.pop().ok_or_else(|| no_such_key(&key))?;
     if wanted.is_some_and(|tag| !tag.matches(item.modified)) {
         return Err(condition_failed(Some(item.modified)));

@@ -90,8 +90,6 @@ pub(super) async fn list(
         }
         return read_key(&caller, key.into(), &headers, ReadParameters { at, level }).await;
     }
-    // A page can exceed its size by one value, and JSON escapes can double it.
-    let _room = caller.reserve_response(4 * PAGE_BYTES).await?;
     let whole = Range::prefix(&prefix.unwrap_or_default().into());
     let scope =
         Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
@@ -114,14 +112,21 @@ pub(super) async fn list(
     let first = position.next_key.take().into_iter().chain(from.map(Key::from)).max();
     let range = whole.remaining(first.unwrap_or_default().max(whole.first().clone()), false);
     let get = Get { limit: Some(limit.unwrap_or(LIMIT_DEFAULT).0), keys_only, ..Get::of(range) };
-    let (items, has_more) = if get.range.is_empty() {
-        (Vec::new(), false)
-    } else if client.is_sharded() {
-        read_page(listing(get, options).as_of(position.cut())).await?
-    } else {
-        let at = position.unsharded_revision()?;
-        read_page(listing(Get { at: Some(at), ..get }, options.at_least(at))).await?
+    let read = || async {
+        let get = get.clone();
+        if get.range.is_empty() {
+            Ok((Vec::new(), false))
+        } else if client.is_sharded() {
+            read_page(listing(get, options).as_of(position.cut())).await
+        } else {
+            let at = position.unsharded_revision()?;
+            read_page(listing(Get { at: Some(at), ..get }, options.at_least(at))).await
+        }
     };
+    // JSON escapes can double a page.
+    let json_bytes =
+        |(items, _): &(Vec<_>, _)| 2 * items.iter().map(command::Item::bytes).sum::<usize>();
+    let ((items, has_more), _room) = caller.read(4 * PAGE_BYTES, read, json_bytes).await?;
     let moment = position.encode();
     position.next_key = items.last().filter(|_| has_more).map(|last| last.key.successor());
     let next = position.next_key.is_some().then(|| position.encode());

@@ -9,7 +9,7 @@ use quorate_client::router::command::{
     Range, Relation, Target, Txn, TxnResult,
 };
 use quorate_client::{Key, Revision, Value};
-use quorate_gateway::answer_bytes;
+use quorate_gateway::{answer_bytes, result_bytes};
 use quorate_protocol::list;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -179,16 +179,16 @@ pub(super) async fn txn(
     let branch = |all: Vec<_>| all.into_iter().map(Operation::convert).collect::<Result<_, _>>();
     let compares = conditions.into_iter().map(Condition::convert).collect::<Result<_, _>>()?;
     let txn = Txn { compares, then: branch(then)?, otherwise: branch(otherwise)? };
-    let _room = caller.reserve_response(answer_bytes(&txn)).await?;
-    let result = match txn.is_read() {
-        true => caller.client.query(txn, ReadOptions::default()).await?.result,
-        false => caller.client.txn(txn).await?.result,
+    let (result, _room) = if txn.is_read() {
+        let read = || caller.client.query(txn.clone(), ReadOptions::default());
+        let (found, room) =
+            caller.read(answer_bytes(&txn), read, |it| result_bytes(&it.result)).await?;
+        (found.result, room)
+    } else {
+        let room = caller.reserve_response(answer_bytes(&txn)).await?;
+        (caller.client.txn(txn).await?.result, room)
     };
-    let bytes = result.results.iter().map(|result| match result {
-        OperationResult::Get(got) => got.items.iter().map(command::Item::bytes).sum(),
-        _ => size_of::<OperationJson>(),
-    });
-    Ok(caller.convert(bytes.sum(), move || respond(&describe(&result))).await)
+    Ok(caller.convert(result_bytes(&result), move || respond(&describe(&result))).await)
 }
 
 fn describe(result: &TxnResult) -> TransactionResult {

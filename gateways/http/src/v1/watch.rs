@@ -138,6 +138,7 @@ impl Watching {
                 ));
             }
         };
+        caller.ticket.begin_watch(2 * GATEWAY_REQUEST_BYTES);
         let client = caller.waiter();
         let scope =
             Scope::new(&client, caller.gateway.config.cluster.id(), range, is_set(events)).await?;
@@ -173,13 +174,13 @@ impl Watching {
         let account = self.caller.account.clone();
         let mut changes = self.poll().await?;
         let bytes = self.size_of(&changes);
-        let _room = match account.try_reserve_response(bytes) {
+        let _room = match account.watches.try_reserve(bytes) {
             Some(room) => room,
             None => {
                 // Nothing pays for the changes during the wait, so fetch them again afterwards.
                 drop(changes);
                 self.rewind()?;
-                let room = account.reserve_response(bytes.max(PAGE_BYTES)).await;
+                let room = account.watches.reserve(bytes.max(PAGE_BYTES)).await;
                 changes = self.poll().await?;
                 room
             }

@@ -4,10 +4,12 @@
 //! * [`unauthenticated`]: unauthenticated clients.
 //! * [`neighbours`]: one user against the others.
 //! * [`admission`]: the limits of the HTTP and etcd ports.
+//! * [`crowds`]: the ordinary clients that those limits must let through.
 //! * [`ending`]: new passwords, removed users and revoked certificates.
 //! * [`keeping`]: users survive disaster recovery, changes are logged, and files are private.
 
 mod admission;
+mod crowds;
 mod ending;
 mod keeping;
 mod neighbours;

@@ -1,0 +1,178 @@
+//! Ordinary crowds, and what happens when they do not fit.
+
+use std::time::Instant;
+
+use futures::future::try_join_all;
+use quorate_client::LeaseId;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::{Command, Operation, Put, Txn};
+use quorate_harness::attacks::client::{Api, Ask, FRIEND, HttpClient, next_piece};
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web::{self, Connection};
+use quorate_harness::{rss_anon_bytes, until};
+use quorate_protocol::time::Millis;
+use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
+
+use super::{limit_files, pool_size};
+use crate::block_on;
+
+async fn open(machine: &Machine, api: Api) -> HttpClient {
+    let address = if api == Api::Http { &machine.http } else { &machine.etcd };
+    HttpClient::open(address, FRIEND, api.version()).await.unwrap()
+}
+
+async fn grant(machine: &Machine, id: u64) {
+    let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(600_000), key: None };
+    machine.client("alice").await.router().command(grant, ChangeOptions::default()).await.unwrap();
+}
+
+#[test]
+fn a_full_pool_keeps_its_watchers_and_serves_renewals_and_root() {
+    block_on(async {
+        quorate_process::raise_open_files();
+        let mut machine = Machine::with_passwords().await;
+        grant(&machine, 7).await;
+        machine.kill();
+        limit_files(&mut machine);
+        machine.start_alone(&[]).await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let mut watchers = Vec::new();
+        for api in [Api::Http, Api::Etcd].into_iter().cycle().take(pool_size() + 20) {
+            let connection = open(&machine, api).await;
+            match connection.start(api.watch(&alice, "app/k")).await.unwrap() {
+                (200, mut body) => {
+                    next_piece(&mut body).await.unwrap();
+                    watchers.push((connection, body));
+                }
+                (status, _) => assert_eq!(status, 429),
+            }
+        }
+        assert_eq!(watchers.len(), pool_size());
+        for api in [Api::Http, Api::Etcd] {
+            let late = open(&machine, api).await;
+            assert_eq!(late.call(api.read(&alice, "app/k")).await.unwrap().0, 429);
+            late.succeed(api.renew(&alice, 7)).await.unwrap();
+            late.succeed(api.health()).await.unwrap();
+        }
+        machine.refuses("alice", &["read", "app/k", "--timeout", "2s"], "too many connections");
+        assert!(machine.run_ok("root", &["status"]).contains("connections_full"));
+        machine.run_ok("root", &["backup", "all.jsonl"]);
+
+        machine.run_ok("root", &["write", "app/k", "v"]);
+        let mut served = 0;
+        for (_, body) in &mut watchers {
+            while let Ok(Some(piece)) = next_piece(body).await {
+                let text = String::from_utf8_lossy(&piece);
+                if text.contains("app/k") || text.contains("events") {
+                    served += 1;
+                    break;
+                }
+            }
+        }
+        // Root has few connections, so it may displace some of the crowd.
+        assert!(served + 10 >= watchers.len(), "only {served} got the change");
+    });
+}
+
+#[test]
+fn watchers_that_have_lost_their_network_hold_up_no_request_of_their_user() {
+    const VALUE_BYTES: usize = 1_000_000;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let count = 2 * limits().user_bytes / VALUE_BYTES;
+        let mut stalled = Vec::new();
+        for _ in 0..count {
+            let mut connection = Connection::open(&machine.http);
+            let login = format!("Authorization: Bearer {alice}\r\n");
+            connection.send("GET /v1/watch?key=app/large", &login, "");
+            stalled.push(connection);
+        }
+        machine.has_watchers(count).await;
+        let writer = machine.client("bob").await;
+        writer.router().txn(Txn::put("app/small", "v")).await.unwrap();
+        let began = Instant::now();
+        writer.router().txn(Txn::put("app/large", vec![b'x'; VALUE_BYTES])).await.unwrap();
+        let held = async |wanted: fn(usize) -> bool| {
+            let (_, metrics) = web::get(&machine.http, "/metrics", "");
+            let line = metrics.lines().find_map(|it| it.strip_prefix("quorate_client_bytes "));
+            if wanted(line.unwrap().parse().unwrap()) { Ok(()) } else { Err(metrics) }
+        };
+        until("they hold their room", async || held(|it| it > limits().user_bytes / 3).await).await;
+        for api in [Api::Http, Api::Etcd] {
+            let connection = open(&machine, api).await;
+            for key in ["app/small", "app/large"] {
+                connection.succeed(api.read(&alice, key)).await.unwrap();
+            }
+        }
+        assert!(began.elapsed() < UNREAD_TIMEOUT / 2, "the reads have waited");
+    });
+}
+
+#[test]
+fn a_request_that_waits_for_a_lock_keeps_no_stored_value() {
+    const WAITERS: usize = 100;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let client = machine.client("alice").await;
+        machine.run_ok("root", &["role", "allow", "app", "locks/"]);
+        for id in [1, 2] {
+            grant(&machine, id).await;
+            let put = Put::of(format!("locks/l/{id}").into(), vec![b'x'; 1_500_000].into());
+            let put = Operation::Put(put.with_lease(LeaseId(id)));
+            client.router().txn(Txn::of([put])).await.unwrap();
+        }
+        let before = rss_anon_bytes(machine.pid());
+        let connection = open(&machine, Api::Http).await;
+        let mut waiting = Vec::new();
+        for number in 1..=WAITERS {
+            let ask = Ask::new("POST", "/v1/locks/l?lease=l2&wait=10m");
+            waiting.push(connection.send(Api::Http.with_token(ask, &alice)).await.unwrap());
+            machine.has_watchers(2 * number).await;
+        }
+        let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
+        assert!(grown < 64 << 20, "it grew by {grown} bytes");
+    });
+}
+
+#[test]
+fn a_burst_of_uploads_waits_for_its_turn() {
+    const VALUE_BYTES: usize = 1_000_000;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let head = format!(
+            "PUT /v1/kv/app/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {alice}\r\n\
+             Content-Length: {VALUE_BYTES}\r\n\r\n"
+        );
+        let count = limits().user_bytes / VALUE_BYTES + 10;
+        let address = &machine.http;
+        let upload = || {
+            let mut connection = Connection::open(address);
+            connection.write(&head);
+            connection.write(&"x".repeat(VALUE_BYTES - 1));
+            // The last bytes arrive late, as on a slow link.
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            connection.write("x");
+            connection.response().0
+        };
+        std::thread::scope(|scope| {
+            let uploads = Vec::from_iter((0..count).map(|_| scope.spawn(upload)));
+            uploads.into_iter().for_each(|it| assert_eq!(it.join().unwrap(), 200));
+        });
+    });
+}
+
+#[test]
+fn a_burst_of_logins_with_a_known_password_is_served() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        web::token(&machine.etcd, "alice", PASSWORD);
+        let connection = open(&machine, Api::Etcd).await;
+        let login = serde_json::json!({ "name": "alice", "password": PASSWORD });
+        let logins =
+            (0..400).map(|_| connection.succeed(Ask::post("/v3/auth/authenticate", &login)));
+        try_join_all(logins).await.unwrap();
+    });
+}
