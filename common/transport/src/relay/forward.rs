@@ -72,7 +72,8 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The address of the node of this process, if it has one.
     pub node: Option<String>,
-    /// The maximum total number of connections to all targets: see [`connections_max`].
+    /// The maximum total number of connections to all targets: see
+    /// [`relay_connections_max`](crate::admission::limits::relay_connections_max).
     pub connections_max: usize,
 }
 
