@@ -104,6 +104,7 @@ impl Cluster {
         for (machine, mqtt) in machines.iter_mut().zip(&mqtt) {
             machine.start(&cluster, &["--mqtt", mqtt]).await;
         }
+        machines[0].init();
         for machine in &machines {
             machine.ready().await;
         }
