@@ -1,6 +1,7 @@
 //! What a gateway knows about one request: its credentials, its caller, and its charge.
 
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -149,6 +150,8 @@ pub fn result_bytes(result: &TxnResult) -> usize {
 #[derive(Debug)]
 pub struct Ticket {
     pub visitor: Arc<Visitor>,
+    /// Set by the HTTP port.
+    pub has_read_body: AtomicBool,
     pub(crate) urgency: Urgency,
     /// The charge for the request without its body.
     head_bytes: usize,
@@ -174,6 +177,7 @@ impl Ticket {
             charge: Mutex::new(charge),
             watch: OnceLock::new(),
             upload: OnceLock::new(),
+            has_read_body: AtomicBool::new(false),
         })
     }
 

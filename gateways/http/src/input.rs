@@ -1,6 +1,7 @@
 //! Parses the parameters and the body of a request. An unknown or repeated parameter is an error,
 //! because ignoring a mistyped condition would change data.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -112,6 +113,7 @@ async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem
             return Err(Problem::over_budget());
         }
     }
+    caller.ticket.has_read_body.store(true, Ordering::Relaxed);
     Ok(bytes.freeze())
 }
 

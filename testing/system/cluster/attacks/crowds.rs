@@ -176,3 +176,14 @@ fn a_burst_of_logins_with_a_known_password_is_served() {
         try_join_all(logins).await.unwrap();
     });
 }
+
+#[test]
+fn a_proxy_is_told_that_a_connection_with_an_unread_body_closes() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let mut proxy = Connection::open(&machine.http);
+        proxy.write("PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 70000\r\n\r\n");
+        let (status, text) = proxy.response();
+        assert!(status == 401 && text.contains("connection: close"), "{text}");
+    });
+}
