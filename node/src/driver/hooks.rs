@@ -7,7 +7,7 @@
 //! | [`displaced`](Driver::displaced) | for each read, watch and keepalive | refuses it while another cluster owns the keys |
 //! | [`WriteGate`](super::gate::WriteGate) | for each change, before it is ordered | delays writes for a reader of several shards |
 //! | [`after_state_change`](Driver::after_state_change) | after entries were applied, or the state was replaced | wakes the shard recovery task |
-//! | [`on_tick`](Driver::on_tick) | on each tick | ends waits and pauses that have timed out |
+//! | [`on_tick`](Driver::on_tick) | on each tick | ends waits, pauses and displacements that have timed out |
 //! | [`long_polls_in_hooks`](Driver::long_polls_in_hooks) | before the node reduces its tick rate | counts the waiting long polls |
 //!
 //! In addition, `requests` passes on the calls that exist only for shards: `Shard`, `Pause` and `ShardRecovery`.
@@ -35,6 +35,7 @@ impl Driver {
     pub(super) fn on_tick(&mut self) {
         self.wake_recovery_task();
         self.end_pause();
+        self.end_displacement();
         self.shard.lock_turns.forget_expired(self.now);
     }
 

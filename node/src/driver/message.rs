@@ -10,6 +10,7 @@ use quorate_protocol::rpc::bulk::{Applied, BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{Registered, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::shard_recovery::Claim;
 use quorate_protocol::rpc::source::{Followed, SourceRequest, SourceResponse};
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
@@ -102,6 +103,8 @@ pub enum Output {
     CheckpointStep(u64, CheckpointStep),
     /// Persist the identity of this node before anything else is done.
     Identify(ClusterId, NodeId),
+    /// Persist whether another cluster owns the keys of this one.
+    Displaced(Option<Claim>),
     /// Send heartbeats to these nodes from now on.
     Peers(Directory),
     /// Answer with the input `ApplyMore`, but only after all inputs that are ready now, so that a long entry does not

@@ -71,6 +71,10 @@ impl Driver {
     pub(super) fn take_source(&mut self, call: CallId, request: SourceRequest) {
         let response = match request {
             SourceRequest::CheckIn { report } => SourceResponse::CheckIn(self.check_in(report)),
+            // The observer then reports that it has lost contact.
+            SourceRequest::Follow { .. } if self.displaced().is_some() => {
+                return self.out.push(Output::Forget(call));
+            }
             SourceRequest::Follow { follow } => return self.follow(call, follow),
             SourceRequest::Open { observer } => SourceResponse::Open(self.open_for(observer)),
             SourceRequest::Page { observer, session, page } => {

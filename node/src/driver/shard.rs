@@ -8,12 +8,12 @@ use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::finding::{Finding, kinds};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{Change, KvResponse, Refused};
-use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
+use quorate_protocol::rpc::shard_recovery::{Claim, RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Action, LOCK_HOLDERS_OF_RANGE_MAX, Store};
 
 use super::lock_turns::LockTurns;
-use super::{CallId, Driver, QueuedEvent, Response};
+use super::{CallId, Driver, Output, QueuedEvent, Response};
 use crate::reader::other_shard;
 
 /// The maximum time that the shard recovery task's call waits for a change. The task notices old prepared transactions
@@ -29,7 +29,8 @@ const PAUSE_MAX: Millis = Millis(200);
 /// The longest pause that a machine can ask for. A machine derives it from the round-trip time between the shards.
 const MACHINE_PAUSE_MAX: Millis = Millis(2_000);
 
-/// The time for which a cluster refuses requests after it was told that it has displaced a shard.
+/// The time for which a cluster refuses requests after it was told that it has displaced a shard. Only the time in which
+/// it is available counts, because only then can the caller recognize it.
 const DISPLACED_FOR: Millis = Millis(10_000);
 
 /// After a pause, writes run for this multiple of the pause's duration before the next pause can start.
@@ -45,10 +46,15 @@ pub(super) struct ShardWaits {
     /// The shards that the recovery task cannot reach.
     unreachable: Vec<ShardId>,
     pub(super) lock_turns: LockTurns,
-    /// The shard that another shard expects at the addresses of this cluster, and the time of its last call.
-    displaced: Option<(ShardId, Moment)>,
-    /// An address of another sharded cluster to which this one must give way, and the time of the last such call.
-    rival: Option<(String, Moment)>,
+    displacement: Option<Displacement>,
+}
+
+#[derive(Debug)]
+struct Displacement {
+    claim: Claim,
+    until: Moment,
+    /// Whether the other cluster has called since this node started, or last lost contact with its coordinator.
+    is_confirmed: bool,
 }
 
 impl Driver {
@@ -67,7 +73,10 @@ impl Driver {
         if let Some(refused) = other_shard(Some(store), change.shard.filter(|_| !makes_shard)) {
             return Err(refused);
         }
-        if let Some(refused) = self.displaced().filter(|_| !makes_shard) {
+        // Displaced shards can move to other addresses.
+        let moves = store.shard_id().is_some()
+            && matches!(command, Some(ShardCommand::Add { .. } | ShardCommand::Relocate { .. }));
+        if let Some(refused) = self.displaced().filter(|_| !makes_shard && !moves) {
             return Err(refused);
         }
         let Some(id) = store.shard_id() else { return Ok(()) };
@@ -113,27 +122,53 @@ impl Driver {
     /// Returns the finding of a cluster that serves no keys, because another one owns them.
     #[must_use]
     pub fn displacement(&self) -> Option<Finding> {
-        let is_current = |at: Moment| self.now < at + DISPLACED_FOR;
-        if self.store.as_ref().is_none_or(|it| it.shard_id().is_none()) {
-            let (shard, _) = self.shard.displaced.filter(|(_, at)| is_current(*at))?;
-            return Some(kinds::SHARD_DISPLACED.found(format!(
-                "this cluster is no shard, but runs at the addresses of {shard}, so it serves no keys"
-            )));
+        let Claim { shard, from, is_on_shards } = &self.shard.displacement.as_ref()?.claim;
+        if !is_on_shards && self.store.as_ref().and_then(Store::shard_id).is_some() {
+            return None;
         }
-        let (rival, _) = self.shard.rival.as_ref().filter(|(_, at)| is_current(*at))?;
-        let what = format!(
-            "these shards share addresses with another sharded cluster, which runs at {rival}, so they serve no keys"
-        );
-        Some(kinds::SHARD_DISPLACED.found(what).remedy(
-            "choose one of the two. Save the keys of the other with `quorate backup FILE --from ADDRESS` for each of its \
-             shards, stop it, and keep it down; see docs/runbooks/shard-lost.md",
-        ))
+        Some(kinds::SHARD_DISPLACED.found(format!(
+            "this cluster serves no keys, because another sharded cluster, at {from:.255}, claims some of its addresses as \
+             the addresses of {shard}"
+        )))
     }
 
     /// Returns the refusal for all requests during a [`displacement`](Self::displacement).
     pub(super) fn displaced(&self) -> Option<Refused> {
         let why = format!("{}; see docs/runbooks/shard-lost.md", self.displacement()?.what);
-        Some(Refused::Invalid { why })
+        // The rest of the cluster may be serving again, so the client should try there.
+        let is_confirmed = self.shard.displacement.as_ref()?.is_confirmed;
+        Some(if is_confirmed { Refused::Invalid { why } } else { Refused::NotServing })
+    }
+
+    /// Continues the displacement that an [`Output::Displaced`] has saved before a restart.
+    pub fn resume_displacement(&mut self, claim: Option<Claim>) {
+        let until = self.now + DISPLACED_FOR;
+        self.shard.displacement =
+            claim.map(|claim| Displacement { claim, until, is_confirmed: false });
+    }
+
+    fn displace(&mut self, claim: Claim) {
+        match self.shard.displacement.as_ref().map(|it| it.claim.is_on_shards) {
+            // A shard that is starting looks like no shard.
+            Some(true) if !claim.is_on_shards => return,
+            Some(known) if known == claim.is_on_shards => {}
+            _ => self.out.push(Output::Displaced(Some(claim.clone()))),
+        }
+        let until = self.now + DISPLACED_FOR;
+        self.shard.displacement = Some(Displacement { claim, until, is_confirmed: true });
+    }
+
+    /// Ends the displacement if the calls have stopped.
+    pub(super) fn end_displacement(&mut self) {
+        let is_behind = self.is_behind();
+        let Some(displacement) = &mut self.shard.displacement else { return };
+        if is_behind {
+            displacement.until = self.now + DISPLACED_FOR;
+            displacement.is_confirmed = false;
+        } else if self.now >= displacement.until {
+            self.shard.displacement = None;
+            self.out.push(Output::Displaced(None));
+        }
     }
 
     /// Returns the status of the shard. The coordinator adds what only it knows.
@@ -162,14 +197,9 @@ impl Driver {
         who: &Principal,
         query: RecoveryQuery,
     ) {
-        if matches!(query, RecoveryQuery::Displaced(_) | RecoveryQuery::Rival(_)) {
-            match query {
-                _ if *who != Principal::Machine => {}
-                RecoveryQuery::Displaced(shard) => self.shard.displaced = Some((shard, self.now)),
-                RecoveryQuery::Rival(address) => {
-                    self.shard.rival = Some((format!("{address:.255}"), self.now));
-                }
-                _ => {}
+        if let RecoveryQuery::Displaced(claim) = query {
+            if *who == Principal::Machine {
+                self.displace(claim);
             }
             return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
         }
@@ -199,9 +229,7 @@ impl Driver {
                     return self.answer_recovery_task(call, Err(Refused::Invalid { why }));
                 }
             },
-            RecoveryQuery::Displaced(_) | RecoveryQuery::Rival(_) => {
-                unreachable!("it was answered above")
-            }
+            RecoveryQuery::Displaced(_) => unreachable!("it was answered above"),
             RecoveryQuery::Unreachable(shards) => {
                 self.shard.unreachable = shards;
                 return self.answer_recovery_task(call, Ok(RecoveryReply::Done));

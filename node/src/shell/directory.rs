@@ -5,6 +5,7 @@
 //! DIR/lock         locked while a process uses the directory
 //! DIR/revoked      the serial numbers of revoked certificates, one per line
 //! DIR/cluster      a copy of the settings and of the list of nodes
+//! DIR/displaced    another cluster's claim, while this one must serve no keys
 //! DIR/log/         the log
 //! DIR/checkpoint*  the state: see `checkpoint.rs`
 //! ```
@@ -17,6 +18,7 @@ use quorate_disk::{DirError, DirectoryOwner};
 use quorate_protocol::access::{Serial, encode};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::rpc::shard_recovery::Claim;
 use quorate_protocol::rpc::source::News;
 use quorate_protocol::since::{MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
@@ -49,6 +51,8 @@ pub(super) const OBSERVER: DirectoryOwner =
 pub(super) const NEWS: &str = "cluster";
 
 pub(super) const REVOKED: &str = "revoked";
+
+const DISPLACED: &str = "displaced";
 
 /// An open data directory. Dropping it releases the lock.
 #[derive(Debug)]
@@ -134,6 +138,16 @@ impl DataDirectory {
         let bytes = [&news_checksum(encoded.as_bytes()), encoded.as_bytes()].concat();
         let replaced = quorate_disk::replace(&self.dir, NEWS, &bytes);
         Ok(replaced.map_err(DirError::at(&self.dir.join(NEWS)))?)
+    }
+
+    pub(super) fn claim(&self) -> Option<Claim> {
+        exact::decode(&fs::read(self.dir.join(DISPLACED)).ok()?)?
+    }
+
+    pub(super) fn save_claim(&self, claim: Option<&Claim>) {
+        if let Err(error) = quorate_disk::replace(&self.dir, DISPLACED, encode(&claim).as_bytes()) {
+            tracing::warn!(%error, "cannot save whether this cluster is displaced");
+        }
     }
 
     fn save_revoked(&mut self, revoked: Vec<Serial>) -> Result<(), DirectoryError> {

@@ -229,11 +229,13 @@ impl Process for Node {
             part_bytes: PART_BYTES,
             supported_version: config.supported_version,
         };
+        let mut driver = Driver::new(Moment::default(), initial);
+        driver.resume_displacement(directory.claim());
         let shell = Shell::start(config, directory, inbox.clone(), driver::Input::CheckpointReply)?;
         Ok(Self {
             ticked_at: Instant::now(),
             last_activity_at: Instant::now(),
-            driver: Driver::new(Moment::default(), initial),
+            driver,
             log_thread: JobThread::start(
                 "log",
                 inbox.clone(),
@@ -462,6 +464,7 @@ impl Node {
                 self.shell.checkpoint_thread.take((number, step));
             }
             Output::Identify(cluster, node) => self.shell.identify(cluster, node),
+            Output::Displaced(claim) => self.shell.directory.save_claim(claim.as_ref()),
             Output::Peers(nodes) => self.follow_peers(&nodes),
             Output::ApplyMore => self.shell.inbox.drive_after_sockets(driver::Input::ApplyMore),
             Output::Fail(why) => self.shell.fail(Error::Failed(why)),

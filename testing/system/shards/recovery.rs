@@ -1,6 +1,7 @@
 //! The procedures of `docs/runbooks/shard-lost.md`. Shard N owns the prefix `N/`.
 
 use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_client::Error;
@@ -271,30 +272,52 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
         assert!(refuses(&format!("write {key} new")));
     }
     assert_eq!(stdout(&run_at(&cluster, 2, "read 2/k")), "old\n");
+    assert!(stdout(&run(&cluster, "status")).contains("0 of 2 available"));
+    // The other new shard refuses for longer than the calls last, although the one at the old addresses is down.
+    cluster.fleet_mut(1).kill(0);
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(13) {
+        assert!(!run_at(&cluster, 3, "write 2/k new --timeout 1s").status.success());
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    // A restart does not shorten the refusal.
     cluster.fleet_mut(2).kill(0);
+    cluster.start_machine(1, 0, &[]);
+    expect(&run(&cluster, "write 1/k new --timeout 3s"), 5, "");
     wait_until("it serves again", || run(&cluster, "write 2/k new").status.success());
 }
 
 #[test]
-fn a_shard_that_returns_after_all_shards_were_recovered_serves_no_keys() {
+fn recovered_shards_serve_no_keys_until_an_old_shard_that_has_returned_is_stopped() {
     let mut cluster = start(2, 1);
     ok(&cluster, "backup all.jsonl");
-    // The backup does not know the cluster that is now the first shard.
-    restart_after(&mut cluster, 1, "rm -r data-0");
-    ok(&cluster, "init");
-    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 1));
-    expect(&run_at(&cluster, 2, &replace), 0, "");
-    ok(&cluster, "shard resume 1 --yes");
     cluster.fleet_mut(2).kill(0);
     restart_after(&mut cluster, 1, "rm -r data-0");
     ok(&cluster, "recover --yes --from all.jsonl --all-shards-lost");
     ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
     cluster.start_machine(2, 0, &[]);
-    wait_until("the old shard refuses", || {
-        stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("another sharded cluster")
-    });
-    assert!(stdout(&run_at(&cluster, 2, "status --json")).contains("shard_displaced"));
-    ok(&cluster, "write 2/k new");
+    let old = addresses(&cluster, 2);
+    wait_until("it names the old shard", || stderr(&run(&cluster, "read 2/k")).contains(&old));
+    cluster.fleet_mut(2).kill(0);
+    wait_until("it serves again", || run(&cluster, "write 2/k new").status.success());
+}
+
+#[test]
+fn two_shards_that_were_recovered_at_new_addresses_are_resumed() {
+    let mut cluster = start(2, 2);
+    for (old, new) in [(1, 3), (2, 4)] {
+        cluster.fleet_mut(old).kill(0);
+        restart_after(&mut cluster, new, "rm -r data-0");
+        let saved = cluster.fleet(old).dir().join("data-0");
+        let recover = format!("recover --yes --from {}", saved.display());
+        expect(&run_at(&cluster, new, &recover), 0, "is suspended");
+    }
+    expect(&run_at(&cluster, 3, "shard resume 1 --yes --timeout 2s"), 5, "add them to --server");
+    let both = format!("{},{}", addresses(&cluster, 3), addresses(&cluster, 4));
+    for shard in [1, 2] {
+        ok(&cluster, &format!("shard resume {shard} --yes --server {both}"));
+    }
+    assert_eq!(stdout(&run_at(&cluster, 3, "read 2/k")), "old\n");
 }
 
 #[test]
@@ -313,6 +336,9 @@ fn a_cluster_with_keys_serves_none_once_a_shard_expects_another_at_its_addresses
         stderr(&run_at(&cluster, 2, "read 1/k")).contains("addresses of shard 2")
     });
     assert!(!observer.run(&["read", "1/k", "--timeout", "2s"]).status.success());
+    wait_until("the observer is unready", || {
+        stdout(&observer.run(&["status", "--json"])).contains("node_isolated")
+    });
     for line in ["write 1/k again", "watch 1/k"] {
         expect(&run_at(&cluster, 2, line), 3, "addresses of shard 2");
     }

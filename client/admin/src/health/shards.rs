@@ -308,15 +308,17 @@ impl ShardHealth {
         self.state() == "serving"
     }
 
-    /// `serving`, `suspended`, `joining`, `down`, or `unknown` if this client cannot tell.
+    /// `serving`, `suspended`, `displaced`, `joining`, `down`, or `unknown` if this client cannot tell.
     #[must_use]
     pub fn state(&self) -> &'static str {
         let node = self.health.newest_state();
+        let is_displaced = |it: &Finding| it.code == kinds::SHARD_DISPLACED.code;
         match &self.status {
             _ if self.health.is_unknown() => "unknown",
             _ if self.outage().is_some() => "down",
             Some(status) if status.is_suspended => "suspended",
             None if node.is_some_and(|it| it.is_suspended) => "suspended",
+            _ if node.is_some_and(|it| it.findings.iter().any(is_displaced)) => "displaced",
             None if node.is_some_and(|it| it.shard.is_none()) => "joining",
             _ => "serving",
         }

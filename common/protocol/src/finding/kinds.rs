@@ -64,9 +64,10 @@ crate::kinds! {
         "The shard has lost data or was replaced, and serves no keys until an operator resumes it.",
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
     SHARD_DISPLACED = "shard_displaced", Unready, Cluster,
-        "The cluster runs at the addresses of a shard of another cluster, or was replaced by one. It serves no keys.",
-        "save its keys with `quorate export FILE --from ADDRESS`, empty it with `quorate recover --from nothing`, and make \
-         it replace that shard; see docs/runbooks/shard-lost.md";
+        "The cluster runs at the addresses of a shard of another cluster. It serves no keys.",
+        "if this cluster has no shards and is to replace that shard, add it to the other one. Otherwise choose \
+         one of the two. Save the keys of each shard of the other with `quorate backup FILE --from ADDRESS`, \
+         stop all of those shards, and keep them down; see docs/runbooks/shard-lost.md";
     STATES_DIFFER = "states_differ", Unready, Cluster,
         "No majority of the nodes has the same data, so reads and writes fail.",
         "start the machines that are down, but do not wipe, replace or stop any; if this persists, see \

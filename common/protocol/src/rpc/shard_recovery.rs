@@ -115,12 +115,18 @@ pub enum RecoveryQuery {
     Unreachable(#[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")] Vec<ShardId>),
     /// Sent by an operator: requests one page of the keys that the shard holds in a range, even if it is suspended.
     Held(Range),
-    /// Sent by the recovery task of another cluster, whose shard map has this shard at the receiver's addresses. A
-    /// receiver that is no shard must not answer in its place.
-    Displaced(ShardId),
-    /// Sent by a recovery task that has found two sharded clusters at the addresses of one shard, to all shards of the one
-    /// that must stop serving. The address belongs to the other cluster.
-    Rival(String),
+    /// Tells a node that its cluster must serve no keys.
+    Displaced(Claim),
+}
+
+/// Says that the receiver's cluster runs at the addresses of a shard of the sender's.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub shard: ShardId,
+    /// An address of the sender's shard.
+    pub from: String,
+    /// Whether the receiver has a shard map of its own. Otherwise the claim ends when the receiver becomes a shard.
+    pub is_on_shards: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -158,7 +158,11 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
         }
         None => return Ok(()),
     };
-    Err(Failure::refused(format!("that cluster {why}")).hint(
+    let refusal = Failure::refused(format!("that cluster {why}"));
+    if node.shard.is_some() {
+        return Err(refusal);
+    }
+    Err(refusal.hint(
         "a new shard must start with empty data directories; copy existing keys with `quorate \
          export` and `quorate import`",
     ))

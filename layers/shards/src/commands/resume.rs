@@ -164,8 +164,8 @@ impl Resume<'_> {
         survey.expect(self.id)?;
         survey.expect_all().map_err(|it| {
             it.hint(
-                "all other shards must report which ranges they own; if one is permanently lost, \
-                 see docs/runbooks/shard-lost.md",
+                "all other shards must report which ranges they own; if one was recovered at new \
+                 addresses, add them to --server; if one is permanently lost, see docs/runbooks/shard-lost.md",
             )
         })?;
         let mut statuses = Statuses::new();

@@ -1,6 +1,7 @@
 //! Runs the shard recovery task while the node of this process coordinates a shard.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -13,11 +14,10 @@ use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::{Epoch, NodeId, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse};
-use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
+use quorate_protocol::rpc::shard_recovery::{Claim, RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
-use quorate_transport::dial::keeper::identify_all;
 use quorate_transport::dial::stub::within;
 use quorate_transport::listen::own_node::{OwnLink, Standing};
 use tokio::time::Instant;
@@ -84,6 +84,7 @@ async fn run(
             logged_at: Cell::new(None),
             site: RefCell::new(None),
             status: RefCell::new(None),
+            rivals: RefCell::default(),
         };
         tokio::select! {
             never = core::run(&host) => match never {},
@@ -103,6 +104,8 @@ struct OwnShard {
     site: RefCell<Option<CachedSite>>,
     /// The last status of this shard.
     status: RefCell<Option<ShardStatus>>,
+    /// For each silent shard, the shard of another map that was found at its addresses.
+    rivals: RefCell<BTreeMap<ShardId, ShardStatus>>,
 }
 
 struct CachedSite {
@@ -128,63 +131,77 @@ impl OwnShard {
     }
 
     /// Looks for another cluster at the addresses of a silent shard. A mistaken `quorate init` or `quorate recover` founds
-    /// such a cluster, which would otherwise answer for every key.
+    /// such a cluster, which would otherwise answer for every key. Only an operator knows which of the two is right, so the one
+    /// that has taken the addresses always stops.
     async fn watch_addresses(&self, silent: &Router, shard: ShardId) -> Infallible {
-        let links = silent.connection().links();
-        loop {
+        let look = async || loop {
             tokio::time::sleep(DISPLACER_INTERVAL).await;
-            let Ok(other) = Router::open(links.given(), links.credentials().clone()) else {
-                continue;
-            };
-            let mut nodes = Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes;
-            nodes.retain(|node| {
-                node.status
-                    .as_ref()
-                    .is_ok_and(|it| it.cluster.is_some_and(|it| it != links.cluster()))
-            });
-            if nodes.iter().any(|node| node.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
-                self.stop_second_owner(shard).await;
-            } else {
-                let addresses = nodes.iter().map(|it| it.address.as_str());
-                tell(&other, addresses, &RecoveryQuery::Displaced(shard)).await;
-            }
+            self.look_at(silent, shard).await;
+        };
+        let repeat = async || loop {
+            self.stop_rival(shard).await;
+            tokio::time::sleep(DISPLACER_INTERVAL).await;
+        };
+        tokio::select! {
+            never = look() => never,
+            never = repeat() => never,
         }
     }
 
-    /// If a shard of another map has taken the addresses of `shard`, tells all shards of that map to refuse requests. If
-    /// an operator has given up this shard for that cluster, tells those of this map instead.
-    async fn stop_second_owner(&self, shard: ShardId) -> Option<()> {
+    /// Stops a cluster without shards at the addresses of `shard`, or notes a shard of another map there.
+    async fn look_at(&self, silent: &Router, shard: ShardId) -> Option<()> {
+        let links = silent.connection().links();
+        let other = Router::open(links.given(), links.credentials().clone()).ok()?;
+        let mut nodes = Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes;
+        nodes.retain(|node| {
+            node.status.as_ref().is_ok_and(|it| it.cluster.is_some_and(|it| it != links.cluster()))
+        });
+        if !nodes.iter().any(|node| node.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
+            tell(&other, nodes.iter().map(|it| it.address.as_str()), &self.claim(shard, false)?)
+                .await;
+            return None;
+        }
         let own = self.status.borrow().clone()?;
-        let credentials = self.shards.connection().links().credentials();
         let rival_at = async |address: &String| {
-            let other = Router::open([address], credentials.clone()).ok()?;
+            let other = Router::open([address], links.credentials().clone()).ok()?;
             let theirs = current_status(&other, DISPLACER_TIMEOUT).await.ok()??;
             core::is_rival(&own, &theirs).then_some(theirs)
         };
         let addresses = &own.map.shards.get(&shard)?.addresses;
         let mut found =
             Vec::from_iter(join_all(addresses.iter().map(rival_at)).await.into_iter().flatten());
-        // The address of a single lost machine may have been reused.
-        let is_taken = found.len() > addresses.len() / 2;
-        let theirs = found.pop().filter(|_| is_taken)?;
-        let their_first = &theirs.map.shards.get(&ShardId::FIRST)?.addresses;
-        let identities = identify_all(their_first, credentials).await;
-        let is_recovered = identities.iter().any(|(_, it)| !it.lineage.predecessors.is_empty());
-        // A recovery and a resume raise the version of the map above all earlier ones.
-        let is_newer = theirs.map.version.index > own.map.version.index;
-        let is_replaced = is_newer && (is_recovered || theirs.map.has_removed(own.id));
-        let (loser, winner) = if is_replaced { (&own, &theirs) } else { (&theirs, &own) };
-        let query =
-            RecoveryQuery::Rival(winner.map.shards.get(&winner.id)?.addresses.first()?.clone());
-        let tell_shard = async |site: &Site| {
-            let Ok(shard) = self.shards.open_site(site) else { return };
-            if shard.connection().discover(DISPLACER_TIMEOUT, Duration::ZERO).await.is_ok() {
-                let nodes = shard.connection().nodes();
-                tell(&shard, nodes.iter().map(|(_, at)| &**at), &query).await;
-            }
+        let (count, rival) = (found.len(), found.pop()?);
+        // A single machine of a larger cluster may have reused the address of a lost one.
+        let smaller = addresses.len().min(rival.map.shards.get(&rival.id)?.addresses.len());
+        (count > smaller / 2).then(|| drop(self.rivals.borrow_mut().insert(shard, rival)))
+    }
+
+    /// Tells all shards of a rival's map to refuse requests, also while the rival itself is down. Forgets the rival once
+    /// its map no longer has the addresses at which it was found.
+    async fn stop_rival(&self, shard: ShardId) -> Option<()> {
+        let own = self.status.borrow().clone()?;
+        let rival = self.rivals.borrow().get(&shard).filter(|it| core::is_rival(&own, it))?.clone();
+        let (claim, taken) =
+            (self.claim(shard, true)?, &rival.map.shards.get(&rival.id)?.addresses);
+        let stop = async |site: &Site| {
+            let other = self.shards.open_site(site).ok()?;
+            other.connection().discover(DISPLACER_TIMEOUT, Duration::ZERO).await.ok()?;
+            tell(&other, other.connection().nodes().iter().map(|(_, at)| &**at), &claim).await;
+            let map = current_status(&other, DISPLACER_TIMEOUT).await.ok()??.map;
+            let mut addresses = map.shards.values().flat_map(|it| &it.addresses);
+            let has_left =
+                map.version > rival.map.version && !addresses.any(|it| taken.contains(it));
+            has_left.then(|| self.rivals.borrow_mut().remove(&shard))
         };
-        join_all(loser.map.shards.values().map(tell_shard)).await;
+        join_all(rival.map.shards.values().map(stop)).await;
         Some(())
+    }
+
+    fn claim(&self, shard: ShardId, is_on_shards: bool) -> Option<Claim> {
+        let status = self.status.borrow();
+        let own = status.as_ref()?;
+        let from = own.map.shards.get(&own.id)?.addresses.first()?.clone();
+        Some(Claim { shard, from, is_on_shards })
     }
 
     /// Reports a routing error as unavailability, because only a response from the target shard proves that a command
@@ -211,10 +228,12 @@ impl Host for OwnShard {
 
     async fn probe(&self, shard: ShardId) -> Result<Option<ShardStatus>, Error> {
         let router = self.shard(shard)?;
-        tokio::select! {
-            status = current_status(&router, PROBE_TIMEOUT) => status,
+        let status = tokio::select! {
+            status = current_status(&router, PROBE_TIMEOUT) => status?,
             never = self.watch_addresses(&router, shard) => match never {},
-        }
+        };
+        self.rivals.borrow_mut().remove(&shard);
+        Ok(status)
     }
 
     async fn own_site(&self) -> Option<(Site, Epoch)> {
@@ -252,11 +271,14 @@ impl Host for OwnShard {
     }
 }
 
-/// Sends a query to these nodes of a cluster. The caller repeats it, so a failure does not matter.
-async fn tell(cluster: &Router, nodes: impl Iterator<Item = &str>, query: &RecoveryQuery) {
+/// Tells these nodes of a cluster to serve no keys. The caller repeats it, so a failure does not matter.
+async fn tell(cluster: &Router, nodes: impl Iterator<Item = &str>, claim: &Claim) {
     let send = async |address| {
         let node = KvClient::from(cluster.connection().links().node(address));
-        drop(node.shard_recovery(within(DISPLACER_TIMEOUT), query.clone()).await);
+        drop(
+            node.shard_recovery(within(DISPLACER_TIMEOUT), RecoveryQuery::Displaced(claim.clone()))
+                .await,
+        );
     };
     join_all(nodes.map(send)).await;
 }

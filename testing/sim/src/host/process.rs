@@ -320,7 +320,7 @@ impl Process {
                 self.out.push(Out::SaveBusy);
             }
             Output::Identify(cluster, node) => self.out.push(Out::Identify(cluster, node)),
-            Output::Peers(_) => {}
+            Output::Peers(_) | Output::Displaced(_) => {}
             Output::ApplyMore => self.out.push(Out::ApplyMore),
             Output::Fail(why) => self.out.push(Out::Broken(why)),
             Output::Reopen(why) => self.out.push(Out::Exit(why)),

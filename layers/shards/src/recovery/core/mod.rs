@@ -183,6 +183,10 @@ impl Planner {
         );
         let others: Vec<_> = status.map.shards.keys().copied().filter(is_other).collect();
         due.extend(others.get(self.probes % others.len().max(1)));
+        if self.probes == 1 {
+            // The previous coordinator may have been stopping a cluster at the addresses of any of them.
+            due.extend(others);
+        }
         // Always include the first shard, which keeps our addresses and depends on us if it loses its data.
         due.insert(ShardId::FIRST);
         due
