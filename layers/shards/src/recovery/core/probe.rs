@@ -20,7 +20,12 @@ pub(super) async fn reconcile(
     if own.is_retired {
         return Ok(());
     }
-    if theirs.is_some_and(|theirs| is_replaced(own, theirs)) {
+    if let Some(theirs) = theirs.filter(|theirs| is_replaced(own, theirs)) {
+        // A late copy of an old map may have put this cluster's predecessor back into its own map.
+        let cluster = host.own_site().await.map(|(site, _)| site.cluster);
+        if cluster.is_some() && cluster == theirs.map.cluster_of(own.id) {
+            return Ok(());
+        }
         // These machines were declared permanently lost, and another shard now serves their keys.
         if !own.is_suspended {
             host.send(own.id, ShardCommand::Suspend { id: own.id }).await?;
@@ -82,4 +87,68 @@ pub(super) async fn report_site(
         host.send(ShardId::FIRST, ShardCommand::Relocate { shard, site, epoch }).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::FutureExt as _;
+    use quorate_protocol::command::Answer;
+    use quorate_protocol::entry_id::EntryId;
+    use quorate_protocol::ids::{ClusterId, Epoch};
+    use quorate_protocol::shard::ShardMap;
+    use quorate_protocol::time::{Millis, Moment};
+
+    use super::*;
+
+    struct Shard {
+        cluster: ClusterId,
+        is_suspended: Cell<bool>,
+    }
+
+    impl Host for Shard {
+        async fn send(&self, _: ShardId, command: ShardCommand) -> Result<Answer, Error> {
+            self.is_suspended.set(matches!(command, ShardCommand::Suspend { .. }));
+            Ok(Answer::Done)
+        }
+
+        async fn own_site(&self) -> Option<(Site, Epoch)> {
+            Some((Site { cluster: self.cluster, addresses: Vec::new() }, Epoch(1)))
+        }
+
+        async fn ask(&self, _: RecoveryQuery) -> Result<RecoveryReply, Error> {
+            unreachable!()
+        }
+
+        async fn probe(&self, _: ShardId) -> Result<Option<ShardStatus>, Error> {
+            unreachable!()
+        }
+
+        fn note_status(&self, _: &ShardStatus) {}
+
+        fn note_failure(&self, _: &'static str, _: &Error) {}
+
+        async fn sleep(&self, _: Millis) {}
+
+        fn now(&self) -> Moment {
+            Moment(0)
+        }
+    }
+
+    #[test]
+    fn a_newer_map_suspends_a_predecessor_but_not_a_successor_with_an_old_map() {
+        let id = ShardId(2);
+        let [old, new] = [1, 2].map(|number| {
+            let site = Site { cluster: ClusterId(number.into()), addresses: Vec::new() };
+            let (version, shards) = (EntryId::new(1, number), [(id, site)].into());
+            let map = ShardMap { version, shards, last: id, ..ShardMap::default() };
+            ShardStatus { id, map, ..ShardStatus::default() }
+        });
+        for (cluster, is_suspended) in [(ClusterId(1), true), (ClusterId(2), false)] {
+            let shard = Shard { cluster, is_suspended: Cell::new(false) };
+            reconcile(&shard, &old, ShardId::FIRST, Some(&new)).now_or_never().unwrap().unwrap();
+            assert_eq!(shard.is_suspended.get(), is_suspended);
+        }
+    }
 }
