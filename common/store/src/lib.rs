@@ -115,7 +115,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_protocol::access::Name;
-use quorate_protocol::command::CommandError;
+use quorate_protocol::command::{Command, CommandError, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Fingerprint, Index, LeaseId, Revision};
 use quorate_protocol::record::Key;
@@ -426,6 +426,23 @@ impl Store {
     #[must_use]
     pub fn live_bytes(&self) -> usize {
         self.records.bytes() + self.leases.bytes() + self.shard.as_deref().map_or(0, Shard::bytes)
+    }
+
+    /// Returns whether the history takes the store well beyond `bytes_max`. Under heavy writes it can, because compaction,
+    /// watchers and snapshots all keep recent changes for a while.
+    #[must_use]
+    pub fn history_overflows(&self, bytes_max: u64) -> bool {
+        let room = bytes_max.saturating_sub(self.live_bytes() as u64);
+        self.changes.bytes() as u64 > room.saturating_add(bytes_max / 8)
+    }
+
+    /// Returns about how much a command adds to the history. A put that keeps its key's value counts that value again.
+    #[must_use]
+    pub fn history_bytes_of(&self, command: &Command) -> usize {
+        let footprints = command.txn().into_iter().flat_map(Txn::footprints);
+        let keeping = footprints.filter(|it| it.grows && it.value.is_none());
+        let kept = keeping.filter_map(|it| self.records.get(it.range.first()).map(Record::bytes));
+        kept.fold(command.bytes(), usize::saturating_add)
     }
 
     /// Returns a breakdown of the store's memory use.

@@ -261,6 +261,12 @@ impl Store {
         Some(part)
     }
 
+    /// Returns whether a snapshot has yet to read the history, and so keeps it from being freed.
+    #[must_use]
+    pub fn needs_history(&self, id: SnapshotId) -> bool {
+        self.snapshots.get(&id).and_then(Snapshot::needs_changes_from).is_some()
+    }
+
     /// Closes a snapshot, and frees what it keeps.
     pub fn close_snapshot(&mut self, id: SnapshotId) {
         self.snapshots.remove(&id);

@@ -44,7 +44,7 @@ pub(super) struct Applying {
     /// Applying resumes at the next `ApplyMore`, after other work.
     pub(super) is_paused: bool,
     /// An entry has been applied since the process started, or since the last snapshot transfer.
-    has_begun: bool,
+    pub(super) has_begun: bool,
 }
 
 impl Driver {
@@ -82,7 +82,8 @@ impl Driver {
     ///   epoch.
     /// * The node has no state. It needs the whole log before it can fetch a snapshot.
     pub(super) fn has_room(&self) -> bool {
-        let is_within = self.log_bytes <= self.node.settings().log_bytes_max;
+        let is_within =
+            self.log_bytes <= self.node.settings().log_bytes_max && !self.checkpoint_holds_memory();
         is_within || !self.applying.has_begun || self.store.is_none()
     }
 

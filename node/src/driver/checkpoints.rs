@@ -76,6 +76,13 @@ impl Driver {
         }
     }
 
+    /// Returns whether new entries must wait for the checkpoint, which keeps the history from being freed.
+    pub(super) fn checkpoint_holds_memory(&self) -> bool {
+        let is_held =
+            |(snapshot, _)| self.store.as_ref().is_some_and(|it| it.needs_history(snapshot));
+        self.checkpoints.saving.is_some_and(is_held) && self.history_overflows()
+    }
+
     fn save_if_due(&mut self) {
         let Some(store) = &mut self.store else { return };
         let applied = store.applied();
@@ -149,10 +156,11 @@ impl Driver {
 
     /// Continues with the next part of the local state or of a snapshot transfer, after the previous part was written.
     fn continue_checkpoint(&mut self) {
+        let holds_memory = self.checkpoint_holds_memory();
         let (Some((snapshot, at)), Some(store)) = (self.checkpoints.saving, &mut self.store) else {
             return self.continue_copy();
         };
-        let urgent = self.log_bytes > self.node.settings().log_bytes_max / 4 * 3;
+        let urgent = self.log_bytes > self.node.settings().log_bytes_max / 4 * 3 || holds_memory;
         match store.part(snapshot, self.part_bytes) {
             _ if store.is_damaged() => self.give_up_checkpoint(),
             Some(part) => self.save(CheckpointStep::Part { part, urgent }),

@@ -19,6 +19,7 @@
 //! * `shard`: calls from the shard recovery task, and write pauses for readers of several shards.
 //! * `transfers`: both ends of snapshot transfers.
 //! * `checkpoints`: decides when to write a checkpoint and when to shorten the log.
+//! * `overflow`: slows down writers while the history takes too much memory.
 //! * `rest`: decides when an idle node can tick less often.
 
 mod message;
@@ -35,6 +36,7 @@ mod shard;
 mod lock_turns;
 mod transfers;
 mod checkpoints;
+mod overflow;
 mod rest;
 #[cfg(test)]
 mod tests;
@@ -143,6 +145,7 @@ pub struct Driver {
     shard: shard::ShardWaits,
     transfers: Transfers,
     checkpoints: Checkpoints,
+    rations: overflow::Rations,
     log_bytes: u64,
     part_bytes: usize,
     supported_version: u32,
@@ -187,6 +190,7 @@ impl Driver {
             shard: shard::ShardWaits::default(),
             transfers: Transfers::default(),
             checkpoints,
+            rations: overflow::Rations::default(),
             log_bytes,
             part_bytes,
             supported_version,
@@ -349,8 +353,9 @@ impl Driver {
         self.on_tick();
         self.expire_copies();
         self.maintain_log();
+        let bytes_max = self.memory_bytes_max();
         if let Some(store) = &mut self.store {
-            self.waiting.watches.free_history(self.now, store);
+            self.waiting.watches.free_history(self.now, store, bytes_max);
             let version = store.state_machine_version();
             self.out.extend(self.unknown_state_machine_version(version));
         }

@@ -97,7 +97,10 @@ impl Driver {
                 None => return self.reader().watch(call, author.who, watch, deadline),
             },
             KvRequest::Change { change, .. } => {
-                match self.redirect().or_else(|| self.before_change(&author, &change)) {
+                let refused = self.redirect().or_else(|| {
+                    self.exceeds_ration(&author, &change.command).then_some(Refused::Busy)
+                });
+                match refused.or_else(|| self.before_change(&author, &change)) {
                     Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                     None => {
                         let event = CoordinatorEvent::Change { call, author, change, deadline };

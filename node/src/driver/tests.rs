@@ -3,7 +3,7 @@
 
 mod watches;
 
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Author, Principal, Proof};
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::command::{Lifetime, Put, WatchScope};
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
@@ -267,4 +267,48 @@ fn a_snapshot_for_the_archive_ends_before_its_history_exhausts_the_memory() {
         driver.expire_copies();
         assert!(index > 20 || driver.transfers.pinned().is_some());
     }
+}
+
+#[test]
+fn an_overflowing_history_slows_its_writers_and_is_kept_only_for_a_checkpoint() {
+    let mut driver = driver();
+    driver.state_bytes_max = 100 << 20;
+    driver.applying.has_begun = true;
+    let mut index = 0;
+    let mut flood = |driver: &mut Driver| {
+        let store = driver.store.as_mut().unwrap();
+        for _ in 0..120 {
+            index += 2;
+            let put = Command::Txn(Txn::put("k", vec![0; 1 << 20]));
+            store.replay(Entry::of(EntryId::new(1, index - 1), put));
+            store.replay(Entry::of(
+                EntryId::new(1, index),
+                Command::Compact { revision: store.revision() },
+            ));
+        }
+    };
+    let tick = |driver: &mut Driver, at| {
+        driver.take(Moment(0) + Millis(at), Input::Tick, &mut Times::default());
+    };
+    tick(&mut driver, 0);
+    flood(&mut driver);
+    assert!(driver.history_overflows() && driver.has_room());
+    let mut exceeds = |user: &str, txn| {
+        let who = Principal::user(user.parse().unwrap(), Proof::Password(Revision(0)));
+        driver.exceeds_ration(&Author::of(&who, None), &Command::Txn(txn))
+    };
+    let touch = Put { value: None, ..Put::of("k".into(), "".into()) };
+    assert!(exceeds("ann", Txn::of([Operation::Put(touch)])));
+    let mut writes = |user, bytes| exceeds(user, Txn::put("k", vec![0; bytes]));
+    let outcomes = [("ann", 300_000), ("ann", 300_000), ("ann", 100), ("bob", 300_000)];
+    assert_eq!(outcomes.map(|(user, bytes)| writes(user, bytes)), [false, true, false, false]);
+    tick(&mut driver, 1);
+    assert!(!driver.history_overflows());
+
+    driver.checkpoints.log_bytes = u64::MAX;
+    tick(&mut driver, 600);
+    flood(&mut driver);
+    assert!(!driver.has_room());
+    driver.give_up_checkpoint();
+    assert!(driver.has_room());
 }

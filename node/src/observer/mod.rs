@@ -188,7 +188,8 @@ impl Driver {
 
     fn tick(&mut self) {
         self.reader().tick();
-        self.waiting.watches.free_history(self.now, &mut self.store);
+        let bytes_max = self.state_bytes_max.max(self.state_room());
+        self.waiting.watches.free_history(self.now, &mut self.store, bytes_max);
         self.save_if_due();
         if !self.is_stopping {
             self.keep_following();

@@ -73,13 +73,15 @@ impl Watches {
         self.waiting.len()
     }
 
-    /// Lets the store free the changes that watchers have had time to fetch. Call this on each tick.
-    pub(crate) fn free_history(&mut self, now: Moment, store: &mut Store) {
+    /// Lets the store free the changes that watchers have had time to fetch, or that would exhaust its memory. Call this on
+    /// each tick.
+    pub(crate) fn free_history(&mut self, now: Moment, store: &mut Store, bytes_max: u64) {
         if now >= self.sample.0 + KEEP_CHANGES {
             self.kept_after = self.sample.1;
             self.sample = (now, store.revision());
         }
-        store.keep_for_watchers(self.kept_after);
+        let overflows = store.history_overflows(bytes_max);
+        store.keep_for_watchers(if overflows { store.revision() } else { self.kept_after });
         store.free_history();
     }
 

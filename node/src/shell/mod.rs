@@ -591,7 +591,7 @@ impl Node {
 
     /// Logs an error once the state outgrows this machine, before it begins to swap.
     fn watch_memory(&mut self) {
-        let bytes = self.driver.store().map_or(0, quorate_store::Store::bytes) as u64;
+        let bytes = self.driver.store().map_or(0, quorate_store::Store::live_bytes) as u64;
         let max = limits().state_bytes;
         let is_short = bytes > max;
         if is_short && !self.is_short_of_memory {

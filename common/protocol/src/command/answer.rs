@@ -273,7 +273,7 @@ pub enum CommandError {
     TooLarge,
     #[error(
         "that part of the history was compacted, and the oldest available revision is {oldest}; \
-         to keep more history, raise the settings history_keep and history_bytes"
+         to keep more history, raise the settings history_keep and history_bytes, or make room if the store is nearly full"
     )]
     Compacted { oldest: Revision },
     #[error("that revision does not exist yet; the newest revision is {newest}")]

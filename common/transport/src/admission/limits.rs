@@ -110,6 +110,79 @@ pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same while other responses of its user wait for the room that the output holds.
 pub const CONTESTED_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The long writes that each user may make while the history overflows.
+pub const OVERFLOW_BYTES_PER_SECOND: usize = 512 * KIB;
+
+/// The longest that an upload waits for room.
+pub const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The same over HTTP/2, where a lease renewal may be waiting behind it.
+pub const SHARED_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The limits of the broker for devices.
+pub mod devices {
+    /// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
+    pub const CONNECT_BYTES_MAX: usize = 16 << 10;
+
+    /// The maximum size of one user's sessions in the store.
+    pub const USER_SESSIONS_BYTES_MAX: u64 = 128 << 20;
+
+    /// The maximum number of subscriptions of a stored session. The limit lets one transaction remove them all.
+    pub const STORED_SUBSCRIPTIONS_MAX: usize = 4_000;
+
+    /// The maximum memory for one session's subscriptions, including their pending reads of retained messages. The limit
+    /// allows about 18,000 short subscriptions.
+    pub const SESSION_BYTES_MAX: usize = 16 << 20;
+
+    /// The maximum number of ways to place `+` in a user's filters, and the maximum number of levels of a filter
+    /// with a `+`. Together they bound the time that a user's filters add to the matching of one message.
+    pub const SHAPES_MAX: usize = 64;
+    pub const LEVELS_MAX: usize = 24;
+
+    /// The queue size at which the gateway stops reading from a connection. A small packet counts as about 400 bytes.
+    pub const BACKLOG_BYTES_MAX: usize = 256 << 10;
+
+    /// The maximum weight of the messages and subscriptions that one user has written at a gateway, and that the broker has
+    /// not processed yet. The feed and the router handle them in order, so this bounds how long a user can make others wait.
+    pub const USER_WEIGHT_MAX: usize = 1 << 20;
+    pub const ADMINISTRATOR_WEIGHT_MAX: usize = 8 << 20;
+
+    /// The maximum while the router is far behind. It stops only the users who have published much of the backlog.
+    pub const BEHIND_WEIGHT_MAX: usize = 64 << 10;
+
+    /// The maximum number of pages of retained messages that a gateway reads at once, in total and for one user, and the maximum memory for one
+    /// user's pages. At any of these limits, a connection waits.
+    pub const RETAINED_READS_MAX: usize = 64;
+    pub const USER_RETAINED_READS_MAX: usize = 16;
+    pub const USER_RETAINED_BYTES_MAX: usize = 16 << 20;
+
+    /// The amount of unwritten output at which a device gets no further messages.
+    pub const UNSENT_BYTES_MAX: usize = 16 << 10;
+
+    /// The maximum size of the acknowledgements that wait to be written. A device that exceeds the limit, by sending
+    /// packets without reading the responses, is disconnected.
+    pub const UNSENT_ANSWER_BYTES_MAX: usize = 256 << 10;
+}
+
+/// The limits of a relay.
+pub mod relay {
+    /// The most connections that a target is allotted. Its own limit is half of that.
+    pub const SHARE_MAX: usize = 2 * super::RELAYED_CONNECTIONS_MAX;
+
+    /// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
+    pub const SHARE_MIN: usize = 16;
+
+    /// The maximum number of concurrent handshakes between a relay and one target. It is limited because, at the target,
+    /// these handshakes come from the same address as the handshakes of this machine's own server and node.
+    pub const TARGET_DIALS_MAX: usize = 8;
+
+    /// The maximum number of clients that wait for a lookup or a dial.
+    pub const WAITING_MAX: usize = 256;
+
+    /// The maximum number of queries for targets that are in progress or pausing. At the limit, no queries are sent to other shards.
+    pub const LOOKUPS_MAX: usize = 128;
+}
+
 const _: () = {
     // A few busy users leave room on a gateway's connection, and stay within their limit at the node.
     assert!(

@@ -21,10 +21,11 @@ use tokio::time::timeout;
 
 use super::pipe;
 use super::targets::Targets;
-pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
+pub use super::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::PerKey;
-use crate::admission::limits::{NATIVE_PORT, RELAYED_CONNECTIONS_MAX, TableLimits};
+use crate::admission::limits::relay::{SHARE_MAX, SHARE_MIN, TARGET_DIALS_MAX, WAITING_MAX};
+use crate::admission::limits::{NATIVE_PORT, TableLimits};
 use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table};
 use crate::admission::turns::Turns;
@@ -36,19 +37,6 @@ use crate::sync::Mutex;
 use crate::tls::socket::{move_here, tcp_of};
 use crate::tls::{Socket, into_tcp};
 use crate::wire::hello::Hello;
-
-/// The most connections that a target is allotted. Its own limit is half of that.
-const SHARE_MAX: usize = 2 * RELAYED_CONNECTIONS_MAX;
-
-/// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
-const SHARE_MIN: usize = 16;
-
-/// The maximum number of concurrent handshakes between a relay and one target. It is limited because, at the target,
-/// these handshakes come from the same address as the handshakes of this machine's own server and node.
-const TARGET_DIALS_MAX: usize = 8;
-
-/// The maximum number of clients that wait for a lookup or a dial.
-pub const WAITING_MAX: usize = 256;
 
 /// The timeout for connecting to a target. It is shorter than a client's dial timeout, so that the client learns the
 /// reason for a failure.

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Message;
+use crate::admission::limits::relay::LOOKUPS_MAX;
 use crate::cluster::Credentials;
 use crate::dial::Dial;
 use crate::dial::link::{Dialer, Link};
@@ -34,9 +35,6 @@ pub const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
 
 /// The timeout for one query, and for the search for an unknown target.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The maximum number of queries that are in progress or pausing. At the limit, no queries are sent to other shards.
-pub const LOOKUPS_MAX: usize = 128;
 
 /// The maximum number of nodes per cluster that are queried.
 const NODES_ASKED_MAX: usize = 8;

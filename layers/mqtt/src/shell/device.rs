@@ -8,6 +8,7 @@ use quorate_protocol::access::Principal;
 use quorate_transport::admission::account::{Account, accounts};
 use quorate_transport::admission::audit::{self, Origin};
 use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::devices::CONNECT_BYTES_MAX;
 use quorate_transport::listen::browser::Hosts;
 use quorate_transport::listen::devices::HANDSHAKE_TIMEOUT;
 use quorate_transport::listen::port::Visitor;
@@ -24,9 +25,6 @@ use super::websocket;
 use super::wire::{Event, Wire};
 use crate::codec::{self, BadConnect, Codec};
 use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
-
-/// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
-const CONNECT_BYTES_MAX: usize = 16 << 10;
 
 /// The timeout for receiving a device's CONNECT.
 const CONNECT_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;

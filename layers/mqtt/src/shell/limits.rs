@@ -3,13 +3,11 @@
 use std::convert::Infallible;
 
 use quorate_protocol::settings::Settings;
+use quorate_transport::admission::limits::devices::USER_SESSIONS_BYTES_MAX;
 use quorate_transport::admission::limits::limits;
 
 use super::hub::Gateway;
 use crate::core::{Input, Limits};
-
-/// The maximum size of one user's sessions in the store.
-const USER_BYTES_MAX: u64 = 128 << 20;
 
 /// Returns the broker's limits. Neither the log nor one user's sessions may take more than a quarter of a store whose
 /// size has been set, because a full store refuses everybody's writes.
@@ -21,7 +19,7 @@ pub(super) fn limits_of(settings: &Settings) -> Limits {
     Limits {
         log_bytes_max: capped(settings.mqtt_log_bytes),
         log_keep: settings.mqtt_log_keep_ms,
-        user_bytes_max: capped(USER_BYTES_MAX),
+        user_bytes_max: capped(USER_SESSIONS_BYTES_MAX),
         queued_bytes_max: limits().device_queue_bytes,
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 
 use bytestring::ByteString;
+use quorate_transport::admission::limits::devices::BACKLOG_BYTES_MAX;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{
     DisconnectReasonCode as Reason, Packet, Subscribe, SubscribeAckReason, Unsubscribe,
@@ -14,9 +15,6 @@ use rmqtt_codec::v5::{
 use super::link::Link;
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::topic;
-
-/// The queue size at which the gateway stops reading from a connection. A small packet counts as about 400 bytes.
-const BACKLOG_BYTES_MAX: usize = 256 << 10;
 
 /// The highest topic alias that a device is allowed to use.
 pub(super) const ALIASES_MAX: u16 = 16;

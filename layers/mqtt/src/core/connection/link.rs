@@ -6,6 +6,7 @@ use bytes::BytesMut;
 use quorate_protocol::access::{Permissions, Principal};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Moment;
+use quorate_transport::admission::limits::devices::UNSENT_ANSWER_BYTES_MAX;
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 
 use crate::codec::Codec;
@@ -14,13 +15,6 @@ use crate::core::io::{ConnectionId, Effect, Version};
 use crate::core::records::SessionId;
 use crate::core::shared::BrokerState;
 use crate::core::work::{ITEM_NS, WRITE_NS};
-
-/// The amount of unwritten output at which a device gets no further messages.
-pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
-
-/// The maximum size of the acknowledgements that wait to be written. A device that exceeds the limit, by sending
-/// packets without reading the responses, is disconnected.
-const UNSENT_ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// The approximate size of a packet, excluding its topic, payload and strings.
 const PACKET_BYTES: usize = 8;

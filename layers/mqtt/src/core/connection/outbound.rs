@@ -11,11 +11,12 @@ use std::sync::Arc;
 use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
+use quorate_transport::admission::limits::devices::UNSENT_BYTES_MAX;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason};
 
 use super::delivery::{SendOutcome, packet_of, release};
-use super::link::{Link, UNSENT_BYTES_MAX, packet_bytes};
+use super::link::{Link, packet_bytes};
 use super::queue::Queue;
 use super::retained::{self, Retained};
 use super::window::{Awaits, IN_FLIGHT_MAX, MessageOrigin, Window};

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use quorate_protocol::command::Operation;
+use quorate_transport::admission::limits::devices::{
+    ADMINISTRATOR_WEIGHT_MAX, BEHIND_WEIGHT_MAX, USER_WEIGHT_MAX,
+};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{
     DisconnectReasonCode, Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason,
@@ -20,14 +23,6 @@ use crate::core::work::ITEM_NS;
 
 /// The maximum number of packets in one transaction.
 const BATCH_MAX: usize = 1_024;
-
-/// The maximum weight of the messages and subscriptions that one user has written at a gateway, and that the broker has
-/// not processed yet. The feed and the router handle them in order, so this bounds how long a user can make others wait.
-const USER_WEIGHT_MAX: usize = 1 << 20;
-const ADMINISTRATOR_WEIGHT_MAX: usize = 8 << 20;
-
-/// The maximum while the router is far behind. It stops only the users who have published much of the backlog.
-const BEHIND_WEIGHT_MAX: usize = 64 << 10;
 
 /// The maximum number of unreleased QoS 2 messages from an MQTT 3 device, which cannot be told [`RECEIVE_MAX`].
 const V3_RECEIVE_MAX: usize = 2_048;

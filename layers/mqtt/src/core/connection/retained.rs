@@ -8,6 +8,9 @@ use quorate_protocol::command::{Get, GetResult, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::admission::budget::Budget;
+use quorate_transport::admission::limits::devices::{
+    RETAINED_READS_MAX, USER_RETAINED_BYTES_MAX, USER_RETAINED_READS_MAX,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::delivery::SendOutcome;
@@ -22,11 +25,6 @@ use crate::core::work::ITEM_NS;
 /// The approximate size of a page.
 const PAGE_BYTES: u32 = 32 << 10;
 
-/// The maximum number of pages that a gateway reads at once, in total and for one user, and the maximum memory for one
-/// user's pages. At any of these limits, a connection waits.
-const READS_MAX: usize = 64;
-const USER_READS_MAX: usize = 16;
-const USER_BYTES_MAX: usize = 16 << 20;
 const WAIT: Millis = Millis(5);
 
 /// The job of sending the retained messages for one subscription.
@@ -123,9 +121,9 @@ impl Retained {
             job.rest = None;
             return SendOutcome::Done;
         };
-        let has_too_many_reads =
-            shared.reads.get(&link.account) >= USER_READS_MAX || shared.reads.total() >= READS_MAX;
-        if has_too_many_reads || self.budget.held() >= USER_BYTES_MAX {
+        let has_too_many_reads = shared.reads.get(&link.account) >= USER_RETAINED_READS_MAX
+            || shared.reads.total() >= RETAINED_READS_MAX;
+        if has_too_many_reads || self.budget.held() >= USER_RETAINED_BYTES_MAX {
             self.retry_at = Some(shared.clock.now + WAIT);
             return SendOutcome::Blocked;
         }

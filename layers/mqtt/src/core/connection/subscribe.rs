@@ -10,6 +10,9 @@ use std::sync::Arc;
 use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
 use quorate_transport::admission::limits::FIRST_SUBSCRIPTIONS_BYTES;
+use quorate_transport::admission::limits::devices::{
+    LEVELS_MAX, SESSION_BYTES_MAX, SHAPES_MAX, STORED_SUBSCRIPTIONS_MAX,
+};
 use rmqtt_codec::v5::{
     Packet, RetainHandling, SubscribeAck, SubscribeAckReason as Reason, SubscriptionOptions,
     UnsubscribeAck, UnsubscribeAckReason,
@@ -29,18 +32,6 @@ use crate::core::work::{ITEM_NS, TEXT_BYTE_NS};
 
 /// The maximum number of filters of one packet that one transaction handles.
 const CHUNK_MAX: usize = 256;
-
-/// The maximum number of subscriptions of a stored session. The limit lets one transaction remove them all.
-const STORED_MAX: usize = 4_000;
-
-/// The maximum memory for one session's subscriptions, including their pending reads of retained messages. The limit
-/// allows about 18,000 short subscriptions.
-const SESSION_BYTES_MAX: usize = 16 << 20;
-
-/// The maximum number of distinct [shapes](Shape) among a user's filters, and the maximum number of levels of a filter
-/// with a `+`. Together they bound the time that a user's filters add to the matching of one message.
-const SHAPES_MAX: usize = 64;
-const LEVELS_MAX: usize = 24;
 
 #[derive(Debug, Default)]
 pub(super) struct Subscribing {
@@ -217,7 +208,7 @@ impl Connection {
     /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
     /// memory in the user's budget, except for the part that the connection pays.
     fn has_memory_for(&mut self, count: usize, bytes: usize, shared: &mut BrokerState) -> bool {
-        let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
+        let has_too_many = self.outbound.is_stored() && count > STORED_SUBSCRIPTIONS_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
             return false;
         }
