@@ -65,7 +65,7 @@ impl Login {
         match *known {
             Some((of, key)) if of == salt => key,
             _ => {
-                let key = PasswordKey::derive_in_turn(salt, &self.user, &self.password, None).await;
+                let key = PasswordKey::derive_in_turn(salt, &self.user, &self.password).await;
                 *known = Some((salt, key));
                 key
             }

@@ -39,7 +39,8 @@ pub fn generate(random: u128) -> String {
     format!("{GENERATED_PREFIX}{random:0GENERATED_DIGITS$x}")
 }
 
-fn is_generated(password: &str) -> bool {
+#[must_use]
+pub fn is_generated(password: &str) -> bool {
     password.strip_prefix(GENERATED_PREFIX).is_some_and(|digits| {
         digits.len() == GENERATED_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     })
@@ -82,18 +83,13 @@ impl PasswordKey {
     }
 
     /// Like [`derive`](Self::derive), but runs on another thread, [in turn](in_turn) with other passwords.
-    pub async fn derive_in_turn(
-        salt: ClusterId,
-        user: &str,
-        password: &str,
-        from: Option<IpAddr>,
-    ) -> Self {
+    pub async fn derive_in_turn(salt: ClusterId, user: &str, password: &str) -> Self {
         if is_generated(password) {
             return Self::derive(salt, user, password);
         }
         let name = user.to_owned();
         let password = password.to_owned();
-        in_turn(user, from, move || Self::derive(salt, &name, &password)).await
+        in_turn(user, None, move || Self::derive(salt, &name, &password)).await
     }
 
     /// Returns the logged-in principal, if this key matches the user's password.

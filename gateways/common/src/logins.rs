@@ -5,10 +5,9 @@
 //! proxy's other users. The cache grants no permission, because the store checks each call again.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_admin::Access;
 use quorate_client::router::{Level, ReadOptions, Refused, Router};
@@ -24,8 +23,9 @@ use quorate_transport::admission::table::LoginCount;
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::password::PasswordKey;
 use quorate_transport::sync::Mutex;
+use tokio::sync::Notify;
 
-use crate::passwords::{self, ParsedToken};
+use crate::passwords::{self, PASSWORD_LASTS_MS, ParsedToken};
 use crate::ticket::{Caller, Credentials, Ticket};
 
 /// The maximum number of cached callers.
@@ -34,17 +34,16 @@ const KNOWN_MAX: usize = 1 << 12;
 /// The time after which a cached caller is checked with the store again.
 const CHECK_LASTS_MS: u64 = 1_000;
 
-/// A password that is used this often from one address is not hashed again, so guesses from there cannot delay it.
-const PASSWORD_LASTS_MS: u64 = 600_000;
-
 /// The timeout of each read of the store.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a request is not let in.
 #[derive(Debug)]
 pub enum LoginError {
-    /// The account or the port has no room for the request.
+    /// The account has no room for the request.
     Busy,
+    /// The pool has no room for the connection.
+    Full,
     InvalidToken,
     /// The store has denied the caller, or has not responded.
     Store(Error),
@@ -67,7 +66,7 @@ enum CacheKey {
 #[derive(Debug)]
 struct Known {
     caller: Arc<Caller>,
-    password: Option<(String, PasswordKey)>,
+    password: Option<(u64, PasswordKey)>,
     checked_ms: AtomicU64,
 }
 
@@ -78,9 +77,25 @@ pub struct Logins {
     client: Router,
     node: OwnNode,
     known: Mutex<HashMap<CacheKey, Arc<Known>>>,
-    hasher: RandomState,
     /// Lets parallel requests with the same password wait for one check.
-    checks: PerKey<(SourceAddress, String), tokio::sync::Mutex<()>>,
+    checks: PerKey<(SourceAddress, String), Checks>,
+}
+
+/// The checks of one user's password from one address.
+#[derive(Debug, Default)]
+struct Checks {
+    /// Holds the last failure of the store. The checks that were waiting then share it, instead of failing one by one.
+    turn: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    ended: Notify,
+}
+
+/// Announces the end of a check when it is dropped.
+struct Checking<'a>(&'a Notify);
+
+impl Drop for Checking<'_> {
+    fn drop(&mut self) {
+        self.0.notify_waiters();
+    }
 }
 
 /// A request that has been charged, and whose caller may not be known yet.
@@ -94,13 +109,7 @@ pub struct Arrival {
 impl Logins {
     #[must_use]
     pub fn new(client: Router, node: OwnNode) -> Self {
-        Self {
-            client,
-            node,
-            known: Mutex::default(),
-            hasher: RandomState::new(),
-            checks: PerKey::default(),
-        }
+        Self { client, node, known: Mutex::default(), checks: PerKey::default() }
     }
 
     /// Charges a request of this size. Returns `None` if it must be refused.
@@ -140,7 +149,7 @@ impl Logins {
             return Err(LoginError::Busy);
         }
         let is_urgent = arrival.ticket.urgency == Urgency::Urgent;
-        let count = visitor.slot.admit(&caller.who, is_urgent).map_err(|_| LoginError::Busy)?;
+        let count = visitor.slot.admit(&caller.who, is_urgent).map_err(|_| LoginError::Full)?;
         if is_new || count == LoginCount::First {
             let means = arrival.credentials.means();
             audit::login(&visitor.origin, &caller.who, format_args!("logged in with {means}"));
@@ -166,6 +175,7 @@ impl Logins {
             self.known.lock().remove(&cache_key(visitor, &credentials));
             return Err(reject(visitor, Some(name)).await);
         };
+        known.checked_ms.store(now_ms(), Ordering::Relaxed);
         audit::login(&visitor.origin, &who, "was issued a token");
         Ok(passwords::sign_token(name, &user, key))
     }
@@ -179,8 +189,7 @@ impl Logins {
         let known = self.known.lock().get(&cache_key(visitor, credentials))?.clone();
         if let Credentials::Password { password, .. } = credentials {
             let (right, _) = known.password.as_ref()?;
-            // A keyed hash keeps the time of the comparison from revealing the password.
-            let is_right = self.hasher.hash_one(right) == self.hasher.hash_one(password);
+            let is_right = *right == passwords::digest_of(password);
             let unused_ms = now_ms().abs_diff(known.checked_ms.load(Ordering::Relaxed));
             return (is_right && unused_ms < PASSWORD_LASTS_MS).then_some(known);
         }
@@ -247,19 +256,53 @@ impl Logins {
             return Ok(known);
         }
         let name = text.parse::<Name>().ok();
-        let account = source_account(visitor);
-        let waiting = account.wait_for_login(name.clone()).ok_or(LoginError::Busy)?;
-        let queue = (SourceAddress::of(visitor.origin.ip()), text.to_owned());
-        let turn = self.checks.get(queue, Default::default).lock_owned().await;
+        let check = async || -> Result<Option<Arc<Known>>, LoginError> {
+            let checked = self.check_password(visitor, name.as_ref(), password).await?;
+            let Some((who, key)) = checked else { return Ok(None) };
+            let password = Some((passwords::digest_of(password), key));
+            self.accept((who, u64::MAX), (visitor, credentials), password).await.map(Some)
+        };
+        let known = match &name {
+            Some(name) if passwords::is_recent(name, password, &visitor.origin) => check().await?,
+            _ => self.in_turn(visitor, (credentials, text), check()).await?,
+        };
+        match known {
+            Some(known) => Ok(known),
+            None => Err(reject(visitor, name.as_ref()).await),
+        }
+    }
+
+    /// Runs the check of a password in its turn, unless an earlier check of the same user makes that unnecessary.
+    async fn in_turn(
+        &self,
+        visitor: &Visitor,
+        (credentials, name): (&Credentials, &str),
+        check: impl Future<Output = Result<Option<Arc<Known>>, LoginError>>,
+    ) -> Result<Option<Arc<Known>>, LoginError> {
+        let (arrived, account) = (Instant::now(), source_account(visitor));
+        let queue = (SourceAddress::of(visitor.origin.ip()), name.to_owned());
+        let checks = self.checks.get(queue, Default::default);
+        let Some(_waiting) = account.wait_for_login(name.parse().ok()) else {
+            // If the queue holds a burst of correct logins, the running check settles this one too.
+            let ended = checks.ended.notified();
+            if checks.turn.try_lock().is_err() {
+                let _ = tokio::time::timeout(3 * READ_TIMEOUT, ended).await;
+            }
+            return self.find(visitor, credentials).map(Some).ok_or(LoginError::Busy);
+        };
+        let (mut failure, _checking) = (checks.turn.lock().await, Checking(&checks.ended));
         if let Some(known) = self.find(visitor, credentials) {
-            return Ok(known);
+            return Ok(Some(known));
         }
-        if let Some((who, key)) = self.check_password(visitor, name.as_ref(), password).await? {
-            let password = Some((password.to_owned(), key));
-            return self.accept((who, u64::MAX), (visitor, credentials), password).await;
+        if let Some((_, error)) = failure.as_ref().filter(|(at, _)| *at > arrived) {
+            return Err(error.clone().into());
         }
-        drop((waiting, turn));
-        Err(reject(visitor, name.as_ref()).await)
+        check.await.inspect_err(|error| match error {
+            LoginError::Store(error) if error.kind() == ErrorKind::Unavailable => {
+                *failure = Some((Instant::now(), error.clone()));
+            }
+            _ => {}
+        })
     }
 
     /// Caches a caller, if the store accepts it.
@@ -267,7 +310,7 @@ impl Logins {
         &self,
         login: (Principal, u64),
         (visitor, credentials): (&Visitor, &Credentials),
-        password: Option<(String, PasswordKey)>,
+        password: Option<(u64, PasswordKey)>,
     ) -> Result<Arc<Known>, LoginError> {
         let caller = Arc::new(Caller::new(login, &self.client, visitor));
         let verdict = self.check_with_store(&caller).await?;

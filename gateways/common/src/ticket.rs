@@ -1,7 +1,7 @@
 //! What a gateway knows about one request: its credentials, its caller, and its charge.
 
 use std::fmt;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Principal};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::admission::account::{Account, Urgency, accounts};
 use quorate_transport::admission::budget::Held;
+use quorate_transport::admission::limits::GATEWAY_REQUEST_BYTES;
 use quorate_transport::admission::owner::{Owner, SourceAddress};
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::sync::Mutex;
@@ -150,16 +151,15 @@ pub fn result_bytes(result: &TxnResult) -> usize {
 #[derive(Debug)]
 pub struct Ticket {
     pub visitor: Arc<Visitor>,
-    /// Set by the HTTP port.
-    pub has_read_body: AtomicBool,
+    pub(crate) has_read_body: AtomicBool,
     pub(crate) urgency: Urgency,
     /// The charge for the request without its body.
     head_bytes: usize,
     charge: Mutex<(Arc<Account>, Held)>,
     /// Set for a watch. The first one of a connection has the part of `head_bytes` that the connection pays.
     watch: OnceLock<Option<Held>>,
-    /// The charge for a body whose length was announced.
-    upload: OnceLock<Held>,
+    /// The room that a long body has waited for.
+    upload: Mutex<Option<Held>>,
 }
 
 impl Ticket {
@@ -176,7 +176,7 @@ impl Ticket {
             head_bytes,
             charge: Mutex::new(charge),
             watch: OnceLock::new(),
-            upload: OnceLock::new(),
+            upload: Mutex::new(None),
             has_read_body: AtomicBool::new(false),
         })
     }
@@ -213,17 +213,34 @@ impl Ticket {
         if is_watch { account.watches.budget.hold(bytes) } else { account.responses.hold(bytes) }
     }
 
-    /// Waits for room for a whole body, before any of it is read.
-    pub async fn reserve_body(&self, bytes: usize) {
-        let held = self.account().uploads.reserve(bytes).await;
-        self.upload.get_or_init(|| held);
+    /// Waits for room for a long body, of which `bytes` have arrived. If the length of its `rest` is unknown, waits for room
+    /// for a page. Returns `false` after the timeout.
+    pub async fn reserve_body(&self, bytes: usize, rest: Option<usize>, timeout: Duration) -> bool {
+        let known = bytes + rest.unwrap_or(0);
+        if known <= GATEWAY_REQUEST_BYTES || self.upload.lock().is_some() {
+            return true;
+        }
+        let account = self.account();
+        let reserving = account.uploads.reserve(if rest.is_some() { known } else { PAGE_BYTES });
+        let held = Box::pin(tokio::time::timeout(timeout, reserving)).await;
+        held.map(|held| *self.upload.lock() = Some(held)).is_ok()
+    }
+
+    /// Notes that the body has ended, so that an HTTP/1 connection can carry another request. Keeps at most `bytes` of its
+    /// reservation, and returns whether it had more.
+    pub fn end_body(&self, bytes: usize) -> bool {
+        self.has_read_body.store(true, Ordering::Relaxed);
+        let mut upload = self.upload.lock();
+        upload.as_mut().filter(|it| it.amount() > bytes).map(|it| it.shrink_to(bytes)).is_some()
     }
 
     /// Charges the part of the body that is in memory. Returns `false` if the request must be refused.
     #[must_use]
     pub fn hold_body(&self, bytes: usize) -> bool {
         // The charge for the head includes a short body, so that the reserve is enough for a lease renewal.
-        let more = bytes.saturating_sub(self.head_bytes / 2);
+        let more = bytes.saturating_sub(
+            self.head_bytes / 2 + self.upload.lock().as_ref().map_or(0, Held::amount),
+        );
         let included = self.watch.get().into_iter().flatten().map(Held::amount).sum();
         let bytes = (self.head_bytes + more).saturating_sub(included);
         let held = &mut self.charge.lock().1;

@@ -87,7 +87,7 @@ fn of_denial(denial: impl Into<Box<Denial>>) -> Status {
 
 pub(crate) fn of_login(error: LoginError) -> Status {
     match error {
-        LoginError::Busy => too_many_requests(),
+        LoginError::Busy | LoginError::Full => too_many_requests(),
         LoginError::InvalidToken => bad_token(),
         LoginError::Store(error) => of(error),
     }

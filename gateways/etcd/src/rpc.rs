@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use hyper::Request;
 use hyper::body::Incoming;
+use hyper::{Request, Version};
 use prost::Message;
 use quorate_client::router::command::OPERATIONS_MAX;
 use quorate_gateway::{Arrival, PAGE_BYTES, web};
@@ -54,7 +54,8 @@ type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 pub(crate) struct Call {
     machine: Arc<OwnMachine>,
     arrival: Arrival,
-    body: Incoming,
+    /// The body, and whether it comes over HTTP/1.
+    body: (Incoming, bool),
     encoding: Encoding,
     /// Whether the call must fail instead of waiting if this machine has no leader. The client can then try another
     /// machine.
@@ -79,7 +80,7 @@ impl Call {
         Self {
             machine,
             arrival,
-            body,
+            body: (body, head.version < Version::HTTP_2),
             encoding,
             requires_leader,
             is_public: false,

@@ -34,7 +34,7 @@ impl EtcdCaller {
             return Err(errors::empty_password());
         }
         let salt = self.machine.cluster.id();
-        let key = PasswordKey::derive_in_turn(salt, user.as_str(), password, None).await;
+        let key = PasswordKey::derive_in_turn(salt, user.as_str(), password).await;
         Ok(Password { salt, hash: key.hash() })
     }
 }

@@ -2,11 +2,10 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
-use axum::http::header::{AUTHORIZATION, CONNECTION, HeaderValue};
+use axum::body::Body;
+use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -79,8 +78,7 @@ impl Protocol for Http {
     }
 
     fn refuse(&self, request: &Request<Incoming>) -> Response {
-        let refusal = guard::finish(&self.gateway, request, Problem::over_budget().into_response());
-        close_if(!request.body().is_end_stream(), refusal)
+        guard::finish(&self.gateway, request, Problem::over_budget().into_response())
     }
 
     fn respond(
@@ -88,27 +86,11 @@ impl Protocol for Http {
         request: Request<Incoming>,
         arrival: Arrival,
     ) -> ResponseFuture<Body> {
-        let with_body = (!request.body().is_end_stream()).then(|| arrival.ticket.clone());
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(Arc::new(arrival));
         let responding = self.routes.clone().call(request);
-        Box::pin(async move {
-            let response = responding.await.unwrap_or_else(|never| match never {});
-            close_if(
-                with_body.is_some_and(|it| !it.has_read_body.load(Ordering::Relaxed)),
-                response,
-            )
-        })
+        Box::pin(async move { responding.await.unwrap_or_else(|never| match never {}) })
     }
-}
-
-/// A connection with an unread body may have to close. Unless the response says so, a proxy sends the next request of
-/// another user on it, which then fails.
-fn close_if(has_unread_body: bool, mut response: Response) -> Response {
-    if has_unread_body {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    response
 }
 
 /// Parses an `Authorization` header. A malformed header is a wrong password.

@@ -1,7 +1,6 @@
 //! Parses the parameters and the body of a request. An unknown or repeated parameter is an error,
 //! because ignoring a mistyped condition would change data.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -14,6 +13,7 @@ use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
 use quorate_protocol::command::COMMAND_BYTES_MAX;
 use quorate_protocol::units::{self, TIMES};
+use quorate_transport::admission::limits::UPLOAD_WAIT_MAX;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
@@ -96,12 +96,15 @@ impl<S: Sync> FromRequest<S> for Upload {
 async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem> {
     let announced = body.size_hint().exact().and_then(|it| usize::try_from(it).ok());
     let announced = announced.filter(|it| *it <= COMMAND_BYTES_MAX);
-    if let Some(length) = announced {
-        let reserving = timeout(BODY_TIMEOUT / 2, caller.ticket.reserve_body(length));
-        reserving.await.map_err(|_| Problem::over_budget())?;
-    }
-    let mut bytes = BytesMut::with_capacity(announced.unwrap_or(0));
-    while let Some(frame) = body.frame().await {
+    let mut bytes = BytesMut::new();
+    loop {
+        let rest = announced.map(|length| length.saturating_sub(bytes.len()));
+        let has_room = caller.ticket.reserve_body(bytes.len(), rest, UPLOAD_WAIT_MAX).await;
+        if !has_room || !caller.ticket.hold_body(bytes.len()) {
+            return Err(Problem::over_budget());
+        }
+        bytes.reserve(rest.unwrap_or(0));
+        let Some(frame) = body.frame().await else { break };
         let frame =
             frame.map_err(|_| Problem::malformed("the body is incomplete; send it again"))?;
         bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
@@ -109,11 +112,8 @@ async fn read_body(mut body: Body, caller: &HttpCaller) -> Result<Bytes, Problem
             let why = format!("the body is larger than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
             return Err(Problem::new(Code::Invalid, why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
-        if announced.is_none() && !caller.ticket.hold_body(bytes.len()) {
-            return Err(Problem::over_budget());
-        }
     }
-    caller.ticket.has_read_body.store(true, Ordering::Relaxed);
+    caller.ticket.end_body(bytes.len());
     Ok(bytes.freeze())
 }
 

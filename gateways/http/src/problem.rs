@@ -166,6 +166,11 @@ impl From<LoginError> for Problem {
     fn from(error: LoginError) -> Self {
         match error {
             LoginError::Busy => Self::over_budget(),
+            LoginError::Full => {
+                let why =
+                    "this machine has too many connections; try another, or see `quorate status`";
+                Self::new(Code::TooManyRequests, why)
+            }
             LoginError::InvalidToken => {
                 let why = "the token is invalid or has expired; get a new one with POST /v1/token";
                 Self::new(Code::Unauthenticated, why)

@@ -34,7 +34,7 @@ pub struct Account {
     pub requests: Arc<Budget>,
     /// The changes that wait for the account's watches. This is a part of `requests`.
     pub changes: Arc<Budget>,
-    /// The room in `requests` for the bodies of the HTTP port. Uploads that wait for it leave room for other requests.
+    /// The room in `requests` for HTTP/1 bodies. Uploads that wait for it leave room for other requests.
     pub uploads: Room,
     /// Responses that are being built, or that the client has not read.
     pub responses: Arc<Budget>,

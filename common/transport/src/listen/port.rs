@@ -7,8 +7,11 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::task::AtomicWaker;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -170,6 +173,7 @@ impl Port {
                                     slot,
                                     spare: Arc::new(Budget::new(1)),
                                     first_watch: Arc::new(Budget::new(1)),
+                                    pause: Arc::default(),
                                 }),
                             )
                         }
@@ -188,6 +192,41 @@ impl Port {
     }
 }
 
+/// Stops the reading of a connection, so that its input waits in the network instead of in memory.
+#[derive(Debug, Default)]
+pub struct Pause {
+    is_on: AtomicBool,
+    reader: AtomicWaker,
+}
+
+/// Ends a [`Pause`] when it is dropped.
+#[derive(Debug)]
+pub struct Paused<'a>(&'a Pause);
+
+impl Pause {
+    #[must_use]
+    pub fn begin(&self) -> Paused<'_> {
+        self.is_on.store(true, Ordering::SeqCst);
+        Paused(self)
+    }
+
+    /// Returns `Ready` if the connection may be read.
+    pub fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
+        if !self.is_on.load(Ordering::SeqCst) {
+            return Poll::Ready(());
+        }
+        self.reader.register(cx.waker());
+        if self.is_on.load(Ordering::SeqCst) { Poll::Pending } else { Poll::Ready(()) }
+    }
+}
+
+impl Drop for Paused<'_> {
+    fn drop(&mut self) {
+        self.0.is_on.store(false, Ordering::SeqCst);
+        self.0.reader.wake();
+    }
+}
+
 /// The other end of a connection to a gateway.
 #[derive(Debug)]
 pub struct Visitor {
@@ -202,6 +241,8 @@ pub struct Visitor {
     pub spare: Arc<Budget>,
     /// Held by the one watch that the charge for the connection includes.
     pub first_watch: Arc<Budget>,
+    /// An upload that waits for room can stop the reading of its connection.
+    pub pause: Arc<Pause>,
 }
 
 /// Serves each connection of another protocol in its own task.

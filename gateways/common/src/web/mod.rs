@@ -14,15 +14,18 @@ mod filter;
 mod hpack;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, Version};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use quorate_transport::admission::account::{Urgency, accounts};
@@ -135,6 +138,7 @@ pub async fn serve<P: Protocol>(
             }
         }
         let version = request.version();
+        let has_body = version < Version::HTTP_2 && !request.body().is_end_stream();
         let (charge, responding) = match admit(&*protocol, &visitor, &request) {
             Some(arrival) => (
                 Charge::Request(arrival.ticket.clone()),
@@ -151,13 +155,17 @@ pub async fn serve<P: Protocol>(
             }
         };
         let abandoned = abandoned.clone();
-        async move { Ok::<_, Infallible>(Output::of(responding.await, version, charge, abandoned)) }
+        async move {
+            let response = finish(responding, version, has_body, &charge).await;
+            Ok::<_, Infallible>(Output::of(response, version, charge, abandoned))
+        }
     });
     let turn = ReadTurn::default();
     let on_frames =
         report_growth(visitor.clone(), refusals.clone(), served.clone(), abandoned.clone());
     let socket = Filtered::new(socket, HeaderTable::default(), report_peak(visitor.clone()));
-    let socket = TokioIo::new(Socket::new(socket, turn.clone(), Box::new(on_frames)));
+    let socket =
+        TokioIo::new(Socket::new(socket, turn.clone(), visitor.pause.clone(), Box::new(on_frames)));
     let mut serving = pin!(server.serve_connection(socket, service));
     let idle = async {
         let Some(idle_timeout) = P::IDLE_TIMEOUT else { return std::future::pending().await };
@@ -177,6 +185,30 @@ pub async fn serve<P: Protocol>(
     }
     serving.as_mut().graceful_shutdown();
     let _ = timeout(CLOSE_TIMEOUT, until_unread(turn.run(serving))).await;
+}
+
+/// Waits for a response, and prepares its connection for the next request.
+async fn finish<B>(
+    mut responding: ResponseFuture<B>,
+    version: Version,
+    has_body: bool,
+    charge: &Charge,
+) -> Response<B> {
+    let mut response = match poll_fn(|cx| Poll::Ready(responding.as_mut().poll(cx))).await {
+        Poll::Pending => responding.await,
+        // Pipelined requests that never wait would otherwise all run before those of other connections.
+        Poll::Ready(response) if version < Version::HTTP_2 => {
+            tokio::task::yield_now().await;
+            response
+        }
+        Poll::Ready(response) => response,
+    };
+    // A connection with an unread body may have to close. Unless the response says so, a proxy sends the next
+    // request of another user on it, which then fails.
+    if has_body && !charge.has_read_body() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Charges a request to its account. Returns `None` if the account has no room.

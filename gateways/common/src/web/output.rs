@@ -79,6 +79,10 @@ pub(super) enum Charge {
 }
 
 impl Charge {
+    pub(super) fn has_read_body(&self) -> bool {
+        matches!(self, Self::Request(ticket) if ticket.has_read_body.load(Relaxed))
+    }
+
     /// Returns the ticket that pays for a piece. The charge for the request covers a short one.
     fn payer_of(&self, bytes: &Bytes) -> Option<&Ticket> {
         match self {

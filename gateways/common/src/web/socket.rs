@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
+use quorate_transport::listen::port::Pause;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -42,6 +43,7 @@ impl ReadTurn {
 pub(super) struct Socket<S> {
     inner: S,
     turn: ReadTurn,
+    pause: Arc<Pause>,
     /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
     frames: Frames,
@@ -52,10 +54,11 @@ pub(super) struct Socket<S> {
 }
 
 impl<S: Unpin> Socket<S> {
-    pub(super) fn new(inner: S, turn: ReadTurn, on_frames: OnFrames) -> Self {
+    pub(super) fn new(inner: S, turn: ReadTurn, pause: Arc<Pause>, on_frames: OnFrames) -> Self {
         Self {
             inner,
             turn,
+            pause,
             write_timeout: None,
             frames: Frames::default(),
             on_frames,
@@ -117,6 +120,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        ready!(self.pause.poll_end(cx));
         if !self.is_blocked {
             self.owed_bytes = 0;
         } else if self.owed_bytes >= BLOCKED_STREAMS_MAX * STREAM_BYTES {
@@ -193,8 +197,12 @@ mod tests {
         input.extend((1..5_000).flat_map(|stream| frame(HEADERS, stream, 1)));
         let (mut client, output) = tokio::io::duplex(STREAM_BYTES);
         let turn = ReadTurn(Arc::new(usize::MAX.into()));
-        let mut socket =
-            Socket::new(tokio::io::join(&input[..], output), turn, Box::new(|_, _| {}));
+        let mut socket = Socket::new(
+            tokio::io::join(&input[..], output),
+            turn,
+            Arc::default(),
+            Box::new(|_, _| {}),
+        );
         let cx = &mut Context::from_waker(Waker::noop());
         let mut buffer = [0; STREAM_BYTES];
         for wanted in [start.len() + 10 * BLOCKED_STREAMS_MAX - 1, 10, 10] {
@@ -210,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_reads_one_turn_of_input_however_often_it_polls() {
         let (input, turn) = (vec![7; 1 << 20], ReadTurn::default());
-        let mut socket = Socket::new(&input[..], turn.clone(), Box::new(|_, _| {}));
+        let mut socket = Socket::new(&input[..], turn.clone(), Arc::default(), Box::new(|_, _| {}));
         let reading = std::pin::pin!(async {
             let mut buffer = vec![0; 1 << 20];
             for _ in 0..2 {

@@ -14,10 +14,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use quorate_transport::tls::MACHINE_NAME;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
 
 pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -62,6 +65,13 @@ impl Ask {
         Self { headers, body: body.to_string().into(), ..Self::new("POST", path) }
     }
 
+    /// A gRPC call with one encoded message.
+    pub fn grpc(path: &str, message: &[u8]) -> Self {
+        let headers = vec![("content-type", "application/grpc".into()), ("te", "trailers".into())];
+        let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into();
+        Self { headers, body, ..Self::new("POST", path) }
+    }
+
     fn authorized(mut self, value: String) -> Self {
         self.headers.push(("authorization", value));
         self
@@ -75,13 +85,27 @@ pub enum Version {
 }
 
 /// A client for parallel requests. Its connections close when it is dropped.
-#[derive(Debug)]
 pub struct HttpClient(Connections);
 
-#[derive(Debug)]
+struct Dialer {
+    address: String,
+    from: Ipv4Addr,
+    tls: Option<TlsConnector>,
+}
+
+impl Dialer {
+    async fn dial(&self) -> Outcome<Either<TcpStream, tokio_rustls::client::TlsStream<TcpStream>>> {
+        let stream = connect(&self.address, self.from).await?;
+        Ok(match &self.tls {
+            None => Either::Left(stream),
+            Some(tls) => Either::Right(tls.connect(MACHINE_NAME.try_into()?, stream).await?),
+        })
+    }
+}
+
 enum Connections {
     /// A request takes an idle connection, or opens another one.
-    Http1 { address: String, from: Ipv4Addr, open: Mutex<Vec<http1::SendRequest<Full<Bytes>>>> },
+    Http1 { dialer: Dialer, open: Mutex<Vec<http1::SendRequest<Full<Bytes>>>> },
     /// All requests share one connection.
     Http2 { sender: h2::client::SendRequest<Bytes>, _connection: JoinSet<()> },
 }
@@ -97,20 +121,37 @@ pub enum ResponseBody {
 
 impl HttpClient {
     pub async fn open(address: &str, from: Ipv4Addr, version: Version) -> Outcome<Self> {
+        Self::with(Dialer { address: address.to_owned(), from, tls: None }, version).await
+    }
+
+    pub async fn with_tls(
+        address: &str,
+        from: Ipv4Addr,
+        version: Version,
+        tls: TlsConnector,
+    ) -> Outcome<Self> {
+        Self::with(Dialer { address: address.to_owned(), from, tls: Some(tls) }, version).await
+    }
+
+    async fn with(dialer: Dialer, version: Version) -> Outcome<Self> {
         match version {
             Version::Http1 => {
-                let open = Mutex::new(vec![open_http_1(address, from).await?]);
-                Ok(Self(Connections::Http1 { address: address.to_owned(), from, open }))
+                let open = Mutex::new(vec![open_http_1(&dialer).await?]);
+                Ok(Self(Connections::Http1 { dialer, open }))
             }
-            Version::Http2 => Self::with_window(address, from, WINDOW_BYTES).await,
+            Version::Http2 => Self::http_2(&dialer, WINDOW_BYTES).await,
         }
     }
 
     /// Opens an HTTP/2 connection. With a window of zero, the other end can send the heads of responses, but no bodies.
     pub async fn with_window(address: &str, from: Ipv4Addr, bytes: u32) -> Outcome<Self> {
+        Self::http_2(&Dialer { address: address.to_owned(), from, tls: None }, bytes).await
+    }
+
+    async fn http_2(dialer: &Dialer, bytes: u32) -> Outcome<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
-        let (sender, connection) = builder.handshake(connect(address, from).await?).await?;
+        let (sender, connection) = builder.handshake(dialer.dial().await?).await?;
         let mut task = JoinSet::new();
         task.spawn(async move { drop(connection.await) });
         Ok(Self(Connections::Http2 { sender, _connection: task }))
@@ -122,11 +163,11 @@ impl HttpClient {
             request = request.header(name, value);
         }
         match &self.0 {
-            Connections::Http1 { address, from, open } => {
+            Connections::Http1 { dialer, open } => {
                 let idle = open.lock().extract_if(.., |it| it.is_ready()).next();
                 let mut sender = match idle {
                     Some(sender) => sender,
-                    None => open_http_1(address, *from).await?,
+                    None => open_http_1(dialer).await?,
                 };
                 let request = request.uri(ask.path).header("host", "localhost");
                 let response = sender.send_request(request.body(Full::new(ask.body))?);
@@ -177,9 +218,8 @@ impl HttpClient {
     }
 }
 
-async fn open_http_1(address: &str, from: Ipv4Addr) -> Outcome<http1::SendRequest<Full<Bytes>>> {
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(connect(address, from).await?)).await?;
+async fn open_http_1(dialer: &Dialer) -> Outcome<http1::SendRequest<Full<Bytes>>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(dialer.dial().await?)).await?;
     tokio::spawn(connection);
     sender.ready().await?;
     Ok(sender)

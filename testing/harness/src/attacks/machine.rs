@@ -1,14 +1,20 @@
 //! A machine that runs `quorate serve` with all its ports, and the commands of its operator.
 
 use std::ffi::OsString;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use quorate_client::router::{Credentials, Denial, Login, Refused, Tls};
 use quorate_client::{Client, Error};
 use tempfile::TempDir;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, client::Resumption};
 
+use super::client::{Api, FRIEND, HttpClient, Outcome, Version};
 use super::web;
 use crate::daemon::Daemon;
 use crate::ports::{free_address, free_pair};
@@ -28,6 +34,8 @@ pub struct Machine {
     /// The name of the machine and of its certificate.
     name: &'static str,
     has_tls: bool,
+    /// Whether the HTTP and etcd ports have TLS too.
+    pub has_tls_gateways: bool,
     /// The words that come before the program in the command that starts the machine.
     launcher: Vec<String>,
     /// The working directory, shared by all machines of a cluster.
@@ -97,6 +105,7 @@ impl Machine {
             etcd: free_address(),
             name,
             has_tls,
+            has_tls_gateways: false,
             launcher: Vec::new(),
             dir,
         }
@@ -106,7 +115,10 @@ impl Machine {
     pub async fn start(&mut self, cluster: &str, more: &[&str]) {
         let mut command =
             quorate_command(["serve", "--cluster", cluster, "--listen", &self.server]);
-        command.args(["--http", &self.http, "--etcd", &self.etcd]).args(more);
+        // The IPv4-mapped form of the loopback address gets TLS.
+        let host = if self.has_tls_gateways { "[::ffff:127.0.0.1]" } else { "127.0.0.1" };
+        let [http, etcd] = [&self.http, &self.etcd].map(|it| it.replace("127.0.0.1", host));
+        command.args(["--http", &http, "--etcd", &etcd]).args(more);
         command.arg("--data").arg(self.data()).args(self.tls_args(self.name));
         if let Some((launcher, words)) = self.launcher.split_first() {
             let mut outer = Command::new(launcher);
@@ -139,11 +151,32 @@ impl Machine {
 
     pub async fn ready(&self) {
         until("it is ready", async || {
-            std::net::TcpStream::connect(&self.http).map_err(|why| why.to_string())?;
-            let (code, text) = web::get(&self.http, "/readyz", "");
-            if code == 200 { Ok(()) } else { Err(text) }
+            let client = self.open(Api::Http, FRIEND).await.map_err(|why| why.to_string())?;
+            client.succeed(Api::Http.health()).await.map_err(|why| why.to_string())
         })
         .await;
+    }
+
+    /// Connects to a gateway, without a certificate.
+    pub async fn open(&self, api: Api, from: Ipv4Addr) -> Outcome<HttpClient> {
+        let (address, version) =
+            (if api == Api::Http { &self.http } else { &self.etcd }, api.version());
+        match self.has_tls_gateways {
+            true => HttpClient::with_tls(address, from, version, self.connector(version)).await,
+            false => HttpClient::open(address, from, version).await,
+        }
+    }
+
+    /// Returns a TLS client that has no certificate, and resumes no sessions.
+    pub fn connector(&self, version: Version) -> TlsConnector {
+        let mut authority = RootCertStore::empty();
+        authority.add(CertificateDer::from_pem_file(self.certificate("ca.pem")).unwrap()).unwrap();
+        #[expect(deprecated, reason = "there is only one provider")]
+        let mut config =
+            ClientConfig::builder().with_root_certificates(authority).with_no_client_auth();
+        config.resumption = Resumption::disabled();
+        config.alpn_protocols.extend((version == Version::Http2).then(|| b"h2".to_vec()));
+        Arc::new(config).into()
     }
 
     /// Waits until `count` watches are waiting at the machine's node.

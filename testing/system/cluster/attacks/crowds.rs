@@ -3,22 +3,25 @@
 use std::time::Instant;
 
 use futures::future::try_join_all;
+use prost::Message as _;
 use quorate_client::LeaseId;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command, Operation, Put, Txn};
-use quorate_harness::attacks::client::{Api, Ask, FRIEND, HttpClient, next_piece};
+use quorate_etcd::pb;
+use quorate_harness::attacks::client::{Api, Ask, FOE, FRIEND, HttpClient, connect, next_piece};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web::{self, Connection};
-use quorate_harness::{rss_anon_bytes, until};
+use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes, until};
 use quorate_protocol::time::Millis;
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
 
 use super::{limit_files, pool_size};
 use crate::block_on;
 
 async fn open(machine: &Machine, api: Api) -> HttpClient {
-    let address = if api == Api::Http { &machine.http } else { &machine.etcd };
-    HttpClient::open(address, FRIEND, api.version()).await.unwrap()
+    machine.open(api, FRIEND).await.unwrap()
 }
 
 async fn grant(machine: &Machine, id: u64) {
@@ -69,8 +72,7 @@ fn a_full_pool_keeps_its_watchers_and_serves_renewals_and_root() {
                 }
             }
         }
-        // Root has few connections, so it may displace some of the crowd.
-        assert!(served + 10 >= watchers.len(), "only {served} got the change");
+        assert_eq!(served, watchers.len(), "root has displaced some");
     });
 }
 
@@ -142,33 +144,41 @@ fn a_burst_of_uploads_waits_for_its_turn() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
-        let head = format!(
-            "PUT /v1/kv/app/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {alice}\r\n\
-             Content-Length: {VALUE_BYTES}\r\n\r\n"
-        );
-        let count = limits().user_bytes / VALUE_BYTES + 10;
-        let address = &machine.http;
-        let upload = || {
-            let mut connection = Connection::open(address);
-            connection.write(&head);
-            connection.write(&"x".repeat(VALUE_BYTES - 1));
-            // The last bytes arrive late, as on a slow link.
-            std::thread::sleep(std::time::Duration::from_secs(1));
-            connection.write("x");
-            connection.response().0
-        };
-        std::thread::scope(|scope| {
-            let uploads = Vec::from_iter((0..count).map(|_| scope.spawn(upload)));
-            uploads.into_iter().for_each(|it| assert_eq!(it.join().unwrap(), 200));
-        });
+        let value = "eHh4".repeat(VALUE_BYTES / 4);
+        let put = format!(r#"{{"key":"YXBwL2s=","value":"{value}"}}"#);
+        let (http, length) = ("PUT /v1/kv/app/k", "Content-Length: ");
+        let chunks = format!("{VALUE_BYTES:x}\r\n{value}\r\n0\r\n\r\n");
+        for (address, line, login, framing, body) in [
+            (&machine.http, http, "Bearer ", format!("{length}{VALUE_BYTES}"), &value),
+            (&machine.http, http, "Bearer ", "Transfer-Encoding: chunked".to_owned(), &chunks),
+            (&machine.etcd, "POST /v3/kv/put", "", format!("{length}{}", put.len()), &put),
+        ] {
+            let head = format!(
+                "{line} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {login}{alice}\r\n{framing}\r\n\r\n"
+            );
+            let upload = || {
+                let mut connection = Connection::open(address);
+                let (most, last) = body.split_at(body.len() - 10);
+                connection.write(&head);
+                connection.write(most);
+                // The last bytes arrive late, as on a slow link.
+                std::thread::sleep(std::time::Duration::from_secs(1));
+                connection.write(last);
+                connection.response().0
+            };
+            std::thread::scope(|scope| {
+                let count = limits().user_bytes / VALUE_BYTES + 10;
+                let uploads = Vec::from_iter((0..count).map(|_| scope.spawn(upload)));
+                uploads.into_iter().for_each(|it| assert_eq!(it.join().unwrap(), 200, "{framing}"));
+            });
+        }
     });
 }
 
 #[test]
-fn a_burst_of_logins_with_a_known_password_is_served() {
+fn a_burst_of_first_logins_is_served() {
     block_on(async {
         let machine = Machine::with_passwords().await;
-        web::token(&machine.etcd, "alice", PASSWORD);
         let connection = open(&machine, Api::Etcd).await;
         let login = serde_json::json!({ "name": "alice", "password": PASSWORD });
         let logins =
@@ -181,9 +191,92 @@ fn a_burst_of_logins_with_a_known_password_is_served() {
 fn a_proxy_is_told_that_a_connection_with_an_unread_body_closes() {
     block_on(async {
         let machine = Machine::with_passwords().await;
-        let mut proxy = Connection::open(&machine.http);
-        proxy.write("PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 70000\r\n\r\n");
-        let (status, text) = proxy.response();
-        assert!(status == 401 && text.contains("connection: close"), "{text}");
+        for (address, line) in [(&machine.http, "PUT /v1/kv/k"), (&machine.etcd, "POST /v3/kv/put")]
+        {
+            let mut proxy = Connection::open(address);
+            proxy.write(&format!(
+                "{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 70000\r\n\r\n"
+            ));
+            let (status, text) = proxy.response();
+            assert!(status >= 400 && text.contains("connection: close"), "{text}");
+        }
+    });
+}
+
+#[test]
+fn without_access_control_a_bogus_token_takes_no_place_in_the_pool() {
+    block_on(async {
+        let [mut machine] = Machine::with_tls(["first"]);
+        machine.has_tls_gateways = true;
+        limit_files(&mut machine);
+        machine.start_alone(&[]).await;
+        machine.run_ok("root", &["auth", "disable"]);
+        let mut strangers = Vec::new();
+        for api in [Api::Http, Api::Etcd].into_iter().cycle().take(pool_size() + 20) {
+            // A full table of handshakes may close the connection at once.
+            let Ok(connection) = machine.open(api, FOE).await else { continue };
+            assert!(connection.succeed(api.read("bogus", "k")).await.is_err());
+            strangers.push(connection);
+        }
+        assert!(!machine.run_ok("root", &["status"]).contains("connections_full"));
+    });
+}
+
+#[test]
+fn grpc_uploads_on_connections_of_their_own_wait_for_their_turn() {
+    const VALUE_BYTES: usize = 1_000_000;
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let put = pb::PutRequest {
+            key: "app/k".into(),
+            value: vec![0; VALUE_BYTES],
+            ..Default::default()
+        };
+        let put =
+            Api::Etcd.with_token(Ask::grpc("/etcdserverpb.KV/Put", &put.encode_to_vec()), &alice);
+        let upload = async |_| open(&machine, Api::Etcd).await.succeed(put.clone()).await;
+        let responses = try_join_all((0..limits().user_bytes / VALUE_BYTES + 20).map(upload)).await;
+        // A refusal has no message.
+        assert!(responses.unwrap().iter().all(|it| !it.is_empty()));
+    });
+}
+
+#[test]
+fn the_messages_of_a_stream_over_http_1_are_charged() {
+    block_on(async {
+        let machine = Machine::with_passwords().await;
+        let mut foe = connect(&machine.etcd, FOE).await.unwrap();
+        let head = "POST /grpc.health.v1.Health/Watch HTTP/1.1\r\nHost: localhost\r\nTE: trailers\r\n\
+            Content-Type: application/grpc\r\nTransfer-Encoding: chunked\r\n\r\n";
+        let chunk = |message: &[u8]| {
+            let body = Ask::grpc("", message).body;
+            [format!("{:x}\r\n", body.len()).as_bytes(), &body, b"\r\n"].concat()
+        };
+        foe.write_all(&[head.as_bytes(), &chunk(b"")].concat()).await.unwrap();
+        let messages = chunk(&[0; 4_000]).repeat(250);
+        for _ in 0..3 * limits().user_bytes / messages.len() {
+            if !matches!(timeout(SHORT_TIMEOUT, foe.write_all(&messages)).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+        panic!("the machine has taken them all");
+    });
+}
+
+#[test]
+fn logins_at_an_empty_machine_fail_together() {
+    block_on(async {
+        let [mut machine] = Machine::with_tls(["first"]);
+        machine.start(&machine.server.clone(), &[]).await;
+        until("it listens", async || {
+            machine.open(Api::Http, FRIEND).await.map_err(|it| it.to_string())
+        })
+        .await;
+        let connection = open(&machine, Api::Http).await;
+        let guess = Ask { body: Default::default(), ..Api::Http.guess("alice") };
+        let logins = try_join_all((0..30).map(|_| connection.call(guess.clone())));
+        let responses = timeout(UNREAD_TIMEOUT / 2, logins).await.unwrap().unwrap();
+        assert!(responses.iter().all(|(status, _)| *status == 503), "{responses:?}");
     });
 }

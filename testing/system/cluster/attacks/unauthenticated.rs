@@ -3,12 +3,16 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
+use futures::FutureExt as _;
+use futures::future::try_join_all;
+use quorate_harness::attacks::client::{FOE, connect};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web::{self, Connection};
 use quorate_harness::{rss_anon_bytes, wait_until};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
+use super::{FILES_MAX, limit_files};
 use crate::block_on;
 
 #[test]
@@ -74,15 +78,18 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
     block_on(async {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
-        let machine = Machine::plain().await;
-        for (address, count, path) in
-            [(&machine.http, 300, "/healthz"), (&machine.etcd, 2_100, "/health")]
-        {
-            let idle: Vec<_> = (0..count).map(|_| TcpStream::connect(address).unwrap()).collect();
+        let mut machine = Machine::plain().await;
+        machine.kill();
+        limit_files(&mut machine);
+        machine.start_alone(&[]).await;
+        for (address, path) in [(&machine.http, "/healthz"), (&machine.etcd, "/health")] {
+            let idle = try_join_all((0..FILES_MAX).map(|_| connect(address, FOE))).await.unwrap();
             assert_eq!(web::get(address, path, "").0, 200);
-            let newest = idle.last().unwrap();
-            newest.set_nonblocking(true).unwrap();
-            assert!(newest.peek(&mut [0]).is_err(), "{path} had to wait for a timeout");
+            let is_open = |it: &&tokio::net::TcpStream| it.peek(&mut [0]).now_or_never().is_none();
+            tokio::task::yield_now().await;
+            let open = idle.iter().filter(is_open).count();
+            assert!(open < idle.len(), "the flood has filled nothing");
+            assert!(open > 0, "{path} had to wait for a timeout");
         }
     });
 }

@@ -13,7 +13,7 @@
 //!
 //! * A client replaces a connection that it has given up: one with its own name, or an idle one on the HTTP port.
 //! * An owner with less than a sixteenth of the table displaces the newest connection of one with more. So a client that
-//!   comes and goes takes the same place each time.
+//!   comes and goes takes the same place each time. An administrator's short command displaces nobody.
 //!
 //! The table is also full if its handshakes, or its connections, have [grown](Slot::grow_by) too much. The owner with the most
 //! growth then loses its largest, and an idle one first.
@@ -44,8 +44,11 @@ const GROWTH_STEP_BYTES: usize = 16 << 10;
 const FAIR_PART: usize = 16;
 const FAIR_CONNECTIONS: usize = 4;
 
-/// The number of an owner's oldest slots among which an eviction looks for an idle one.
+/// The number of an owner's slots among which an eviction looks for an idle one.
 const SEARCHED_MAX: usize = 64;
+
+/// An administrator is served from the place of its handshake for this long, before it displaces anybody.
+const COMMAND_TIME: Duration = Duration::from_secs(10);
 
 /// A refusal is reported for this long.
 const REPORTED_FOR: Duration = Duration::from_secs(60);
@@ -72,6 +75,8 @@ struct State {
     connections: SlotsByOwner,
     /// The newest connection with each name.
     named: BTreeMap<u64, SlotId>,
+    /// The search for an idle connection continues here, because the oldest ones may all be watches.
+    searched: SlotId,
     refusals: u64,
     refused_at: Option<Instant>,
 }
@@ -149,6 +154,7 @@ impl Table {
             handshakes: BTreeMap::new(),
             connections: SlotsByOwner::default(),
             named: BTreeMap::new(),
+            searched: SlotId(0),
             refusals: 0,
             refused_at: None,
         }))
@@ -259,7 +265,7 @@ impl State {
         &mut self,
         id: SlotId,
         occupant: &Arc<Occupant>,
-        owner: Owner,
+        (owner, may_displace): (Owner, bool),
     ) -> Result<LoginCount, Full> {
         if let Some((known, ..)) = self.connections.slots.get(&id) {
             // A connection that carries several users at once belongs to a proxy. None of them must lose it for the others.
@@ -279,7 +285,7 @@ impl State {
         }
         let charge = self.limits.charge(occupant.kind);
         while self.connections.weight + charge > self.limits.connection_bytes {
-            if let Err(full) = self.make_room(occupant, &owner, charge) {
+            if let Err(full) = self.make_room(occupant, (&owner, may_displace), charge) {
                 self.refusals += 1;
                 self.refused_at = Some(Instant::now());
                 return Err(full);
@@ -296,7 +302,12 @@ impl State {
     }
 
     /// Takes one connection out of a full table, if one of the exceptions applies to the new one.
-    fn make_room(&mut self, new: &Occupant, owner: &Owner, charge: usize) -> Result<(), Full> {
+    fn make_room(
+        &mut self,
+        new: &Occupant,
+        (owner, may_displace): (&Owner, bool),
+        charge: usize,
+    ) -> Result<(), Full> {
         if let Some(id) = new.name.get().and_then(|name| self.named.remove(name))
             && let Some((old, _)) = self.connections.remove(id)
         {
@@ -307,13 +318,17 @@ impl State {
         let all = &self.connections;
         let is_spare =
             |id: &SlotId| all.occupant(*id).kind.replaces_idle && all.occupant(*id).is_idle();
-        let spare = all.ids_of(owner).take_while(|_| new.kind.replaces_idle).find(is_spare);
+        let own = all.of_owner.get(owner).map(|(ids, _)| ids).filter(|_| new.kind.replaces_idle);
+        let from = self.searched;
+        let in_turn = own.into_iter().flat_map(|ids| ids.range(from..).chain(ids.range(..from)));
+        let spare =
+            in_turn.copied().take(SEARCHED_MAX).inspect(|id| self.searched = *id).find(is_spare);
         let fair = (self.limits.connection_bytes / FAIR_PART).max(FAIR_CONNECTIONS * charge);
         let displaced = || {
             let own = all.share(owner);
             let (largest, most) = all.largest()?;
             let is_unfair = own < fair && most > fair.max(own + charge);
-            all.ids_of(largest).next_back().filter(|_| is_unfair)
+            all.ids_of(largest).next_back().filter(|_| is_unfair && may_displace)
         };
         let loser = spare.or_else(displaced).ok_or(Full)?;
         self.connections.evict(loser);
@@ -353,9 +368,10 @@ impl Slot {
             return Ok(LoginCount::Unplaced);
         }
         let owner = Owner::of(who, self.occupant.source());
+        let may_displace = who.is_limited() || self.occupant.accepted.elapsed() > COMMAND_TIME;
         let mut count = LoginCount::Later;
         for (table, id) in &self.places {
-            count = table.0.lock().log_in(*id, &self.occupant, owner.clone())?;
+            count = table.0.lock().log_in(*id, &self.occupant, (owner.clone(), may_displace))?;
         }
         Ok(count)
     }

@@ -179,6 +179,16 @@ fn a_client_replaces_only_its_own_name_or_an_idle_http_connection() {
 }
 
 #[test]
+fn each_refusal_searches_only_some_connections_for_an_idle_one() {
+    let table = table(9, SEARCHED_MAX + 2);
+    let log_in = || Some(dial(&table, &HTTP_PORT)).filter(|it| it.log_in(&user("ann")).is_ok());
+    let taken = Vec::from_iter((0..SEARCHED_MAX + 2).map(|_| log_in().unwrap()));
+    taken[..=SEARCHED_MAX].iter().for_each(|it| it.begin_requests(1));
+    assert!(log_in().is_none() && log_in().is_some());
+    assert_eq!(evicted(&taken), [SEARCHED_MAX + 1]);
+}
+
+#[test]
 fn a_user_cannot_lose_the_connection_of_a_proxy() {
     let table = table(9, 6);
     let proxy = connect(&table, "bob").unwrap();
