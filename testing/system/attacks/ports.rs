@@ -4,15 +4,20 @@
 use std::future::pending;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::FutureExt as _;
 use futures::future::try_join_all;
-use quorate_client::router::Login;
+use quorate_client::LeaseId;
+use quorate_client::router::command::{Command, Operation, Put, Txn};
+use quorate_client::router::{ChangeOptions, Login};
 use quorate_harness::attacks::client::{
     Api, Ask, FOE, HttpClient, Outcome, ask_unread, connect, next_piece,
 };
 use quorate_harness::attacks::web;
 use quorate_harness::{SHORT_TIMEOUT, connect_as};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::time::Millis;
 use quorate_transport::{Credentials, Hello, KnownCluster, Service};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -32,7 +37,7 @@ const ALL: &[Port] = &[
     Port::Caddy(Api::Etcd),
 ];
 
-pub(crate) const ATTACKS: [Attack; 8] = [
+pub(crate) const ATTACKS: [Attack; 9] = [
     ("parallel-uploads", Port::WEB, |it| parallel_uploads(it).boxed_local()),
     // A ledger and a server accept no passwords.
     ("wrong-passwords", ALL.split_at(2).1, |it| wrong_passwords(it).boxed_local()),
@@ -40,6 +45,7 @@ pub(crate) const ATTACKS: [Attack; 8] = [
     ("unread-values", Port::WEB, |it| unread_values(it).boxed_local()),
     ("idle-connections", ALL, |it| idle_connections(it).boxed_local()),
     ("watchers", Port::WEB, |it| watchers(it).boxed_local()),
+    ("lock-waiters", Port::WEB, |it| lock_waiters(it).boxed_local()),
     ("foreign-host", Port::WEB, |it| foreign_host(it).boxed_local()),
     ("old-counts", Port::ETCD, |it| old_counts(it).boxed_local()),
 ];
@@ -172,6 +178,36 @@ async fn watchers(target: Target) -> Outcome<()> {
         ended = try_join_all((0..4).map(watch_many)) => ended.map(drop),
         failed = write => failed,
     }
+}
+
+/// Alice gives two keys in the queue of a lock large values, and waits for that lock 800 times.
+async fn lock_waiters(target: Target) -> Outcome<()> {
+    let alice = connect_as([&target.server], target.alice.clone()).await?;
+    for id in [1, 2] {
+        let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(3_600_000), key: None };
+        // The attack on an earlier port has granted it.
+        drop(alice.router().command(grant, ChangeOptions::default()).await);
+        let put = Put::of(format!("locks/l/{id}").into(), vec![b'x'; 1_500_000].into());
+        alice.router().txn(Txn::of([Operation::Put(put.with_lease(LeaseId(id)))])).await?;
+    }
+    let ask = match target.api() {
+        Api::Http => Ask::new("POST", "/v1/locks/l?lease=l2&wait=10m"),
+        Api::Etcd => {
+            Ask::post("/v3/lock/lock", &json!({ "name": BASE64.encode("locks/l"), "lease": 2 }))
+        }
+    };
+    let ask = target.api().with_token(ask, &target.alice_token);
+    let mut waiting = Vec::new();
+    for _ in 0..16 {
+        let connection = HttpClient::open(&target.address, FOE, target.port.version()).await?;
+        let mut responses = Vec::new();
+        for _ in 0..50 {
+            responses.push(connection.send(ask.clone()).await?);
+            sleep(Duration::from_millis(2)).await;
+        }
+        waiting.push((connection, responses));
+    }
+    pending().await
 }
 
 /// A web page has pointed its own name at the port. Browsers speak HTTP/1 without TLS.

@@ -35,13 +35,14 @@ const STORE: &[Port] = &[
     Port::Caddy(Api::Etcd),
 ];
 
-pub(crate) const ATTACKS: [Attack; 12] = [
+pub(crate) const ATTACKS: [Attack; 13] = [
     ("none", NODE, |_| pending().boxed_local()),
     ("wrong-logins", Port::WEB, |it| wrong_logins(it).boxed_local()),
     ("unauthenticated-bodies", Port::WEB, |it| unauthenticated_bodies(it).boxed_local()),
     ("waiting-reads", NODE, |it| waiting_reads(it).boxed_local()),
     ("unread-responses", Port::WEB, |it| unread_responses(it).boxed_local()),
     ("stored-answers", NODE, |it| stored_answers(it).boxed_local()),
+    ("overwrites", NODE, |it| overwrites(it).boxed_local()),
     // The HTTP API has no conditions on ranges.
     ("range-conditions", STORE.split_at(2).1, |it| range_conditions(it).boxed_local()),
     ("large-conditions", STORE, |it| large_conditions(it).boxed_local()),
@@ -120,6 +121,12 @@ async fn stored_answers(target: Target) -> Outcome<()> {
         );
     };
     flood(128, ask).await
+}
+
+/// Fills the history faster than it is compacted.
+async fn overwrites(target: Target) -> Outcome<()> {
+    let alice = &Foe::connect(target).await?.alice;
+    flood(4, async |_| drop(alice.write("app/overwritten", vec![b'x'; 1_000_000]).await)).await
 }
 
 fn conditions(range: Range, count: usize) -> Txn {

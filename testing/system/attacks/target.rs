@@ -7,9 +7,10 @@ use quorate_admin::Operator;
 use quorate_client::Client;
 use quorate_client::router::Credentials;
 use quorate_harness::attacks::client::{Api, Version};
+use quorate_harness::attacks::container::Container;
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
-use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, succeeds, wait_until};
+use quorate_harness::{Daemon, SHORT_TIMEOUT, free_address, rss_anon_bytes, wait_until};
 use quorate_protocol::rpc::kv::Role;
 
 use crate::ledger::Ledger;
@@ -66,6 +67,7 @@ pub(crate) struct Target {
     pub(crate) node: String,
     pub(crate) alice: Credentials,
     pub(crate) bob: Credentials,
+    pub(crate) alice_token: String,
     pub(crate) bob_token: String,
     pub(crate) carol_token: String,
     /// Bob's credentials and client, if the port is a ledger's.
@@ -85,7 +87,7 @@ pub(crate) struct Cluster {
     proxies: Vec<[String; 2]>,
     _caddy: Daemon,
     ledger: OnceCell<Ledger>,
-    container: Option<String>,
+    container: Option<Container>,
 }
 
 impl Cluster {
@@ -94,10 +96,9 @@ impl Cluster {
         let mut machines = Vec::from(Machine::with_tls(["first", "second", "third"]));
         let container = container.map(|options| {
             machines.truncate(1);
-            let name = format!("quorate-attacks-{}", std::process::id());
-            let launcher = docker_run(&name, options, &machines[0]);
-            machines[0].launch_with(launcher);
-            name
+            let container = Container::new("attacks", options, &machines[0].path(""));
+            machines[0].launch_with(container.launcher.clone());
+            container
         });
         let cluster = machines.iter().map(|it| it.server.as_str()).collect::<Vec<_>>().join(",");
         let mqtt: Vec<_> = machines.iter().map(|_| free_address()).collect();
@@ -110,6 +111,7 @@ impl Cluster {
         }
         let first = &machines[0];
         first.add_users(&[]);
+        first.run_ok("root", &["role", "allow", "app", "locks/"]);
         first.run_ok("root", &["user", "add", "carol"]);
         first.run_ok("root", &["user", "grant", "carol", "app"]);
         let proxies: Vec<_> = machines.iter().map(|_| [free_address(), free_address()]).collect();
@@ -153,6 +155,7 @@ impl Cluster {
                 ledger,
                 alice: machine.credentials("alice"),
                 bob: machine.credentials("bob"),
+                alice_token: web::token(&machine.etcd, "alice", PASSWORD),
                 bob_token: web::token(&machine.etcd, "bob", PASSWORD),
                 carol_token: web::token(&machine.etcd, "carol", PASSWORD),
             };
@@ -168,37 +171,10 @@ impl Cluster {
                 let ledger = ledger.map(|it| it.process().pid());
                 self.machines.iter().map(Machine::pid).chain(ledger).collect()
             }
-            Some(name) => {
-                let inspect = ["inspect", "--format", "{{.State.Pid}}", name];
-                vec![succeeds(Command::new("docker").args(inspect)).trim().parse().unwrap()]
-            }
+            Some(container) => vec![container.pid()],
         };
         move || pids.iter().map(|pid| rss_anon_bytes(*pid)).collect()
     }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if let Some(name) = &self.container {
-            let _ = Command::new("docker").args(["rm", "--force", name]).output();
-            let _ = Command::new("docker").args(["rmi", name]).output();
-        }
-    }
-}
-
-/// Returns the command that runs a program of this host in an empty image.
-fn docker_run(name: &str, options: &str, machine: &Machine) -> Vec<String> {
-    let import = format!("tar --create --files-from /dev/null | docker import - {name}");
-    succeeds(Command::new("sh").args(["-c", &import]));
-    let dir = machine.path("").display().to_string();
-    let mut words = format!(
-        "docker run --rm --interactive --name {name} --network host {options} --workdir {dir}"
-    );
-    words += " --ulimit nofile=20000";
-    for path in ["/usr", "/lib", "/lib64", &dir, quorate_harness::program()] {
-        words += &format!(" --volume {path}:{path}");
-    }
-    words.split(' ').chain([name]).map(str::to_owned).collect()
 }
 
 fn start_caddy(machines: &[Machine], proxies: &[[String; 2]]) -> Daemon {
