@@ -155,7 +155,7 @@ impl ConnectError {
 
     fn hung_up(address: &str) -> Self {
         Self::Failed(format!(
-            "{address} closed the connection immediately; it is shutting down, has different TLS \
+            "{address} closed the connection immediately; it is shutting down, has too many connections, has different TLS \
              settings from this process, or is not Quorate"
         ))
     }
@@ -188,6 +188,7 @@ impl ConnectError {
         }
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Self::NoListener { address: address.to_owned() },
+            io::ErrorKind::ConnectionReset => Self::hung_up(address),
             _ => Self::Failed(format!(
                 "cannot connect to {address}: {error}; check the address and the network"
             )),

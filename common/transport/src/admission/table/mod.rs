@@ -108,6 +108,8 @@ struct Occupant {
     /// The responses that the client has not read, if the port counts them for each connection.
     unread: OnceLock<Arc<Budget>>,
     growth_bytes: AtomicUsize,
+    /// The handshake is complete, but its user has found no room. It needs no grace while it is idle.
+    was_refused: AtomicBool,
     is_evicted: AtomicBool,
     task: AtomicWaker,
 }
@@ -206,6 +208,7 @@ impl Table {
             requests: AtomicUsize::new(0),
             unread: OnceLock::new(),
             growth_bytes: AtomicUsize::new(0),
+            was_refused: AtomicBool::new(false),
             is_evicted: AtomicBool::new(false),
             task: AtomicWaker::new(),
         });
@@ -252,7 +255,11 @@ impl State {
         let evens_shares = fullest.is_some() || port.share(&Owner::Source(new.source())) + 1 < most;
         let is_young =
             |it: &Occupant| self.limits.has_grace && new.accepted < it.accepted + it.kind.grace;
-        let may_go = |it: &Occupant| evens_shares || !is_young(it);
+        let may_go = |it: &Occupant| {
+            evens_shares
+                || !is_young(it)
+                || (it.was_refused.load(Ordering::Relaxed) && it.is_idle())
+        };
         let loser = port.loser(owner, may_go);
         let origin = loser.map_or(&new.origin, |id| &port.occupant(id).origin);
         let why = "rejected a connection: too many handshakes are in progress";
@@ -265,7 +272,7 @@ impl State {
         &mut self,
         id: SlotId,
         occupant: &Arc<Occupant>,
-        (owner, may_displace): (Owner, bool),
+        (owner, is_user): (Owner, bool),
     ) -> Result<LoginCount, Full> {
         if let Some((known, ..)) = self.connections.slots.get(&id) {
             // A connection that carries several users at once belongs to a proxy. None of them must lose it for the others.
@@ -284,8 +291,10 @@ impl State {
             return Err(Full);
         }
         let charge = self.limits.charge(occupant.kind);
+        let may_displace = is_user || occupant.accepted.elapsed() > COMMAND_TIME;
         while self.connections.weight + charge > self.limits.connection_bytes {
             if let Err(full) = self.make_room(occupant, (&owner, may_displace), charge) {
+                occupant.was_refused.store(is_user, Ordering::Relaxed);
                 self.refusals += 1;
                 self.refused_at = Some(Instant::now());
                 return Err(full);
@@ -368,10 +377,10 @@ impl Slot {
             return Ok(LoginCount::Unplaced);
         }
         let owner = Owner::of(who, self.occupant.source());
-        let may_displace = who.is_limited() || self.occupant.accepted.elapsed() > COMMAND_TIME;
         let mut count = LoginCount::Later;
         for (table, id) in &self.places {
-            count = table.0.lock().log_in(*id, &self.occupant, (owner.clone(), may_displace))?;
+            count =
+                table.0.lock().log_in(*id, &self.occupant, (owner.clone(), who.is_limited()))?;
         }
         Ok(count)
     }

@@ -189,6 +189,19 @@ fn each_refusal_searches_only_some_connections_for_an_idle_one() {
 }
 
 #[test]
+fn refused_users_do_not_keep_an_administrator_from_its_handshake() {
+    let (table, now) = (table(2, 0), Instant::now());
+    let take = || table.take(at("10.0.0.1"), &NATIVE_PORT, now);
+    let taken = ["root", "ann"].map(|name| {
+        let slot = take().unwrap();
+        assert_eq!(slot.log_in(&user(name)), Err(Full));
+        slot
+    });
+    let _next = take().unwrap();
+    assert_eq!(evicted(&taken), [1]);
+}
+
+#[test]
 fn a_user_cannot_lose_the_connection_of_a_proxy() {
     let table = table(9, 6);
     let proxy = connect(&table, "bob").unwrap();
