@@ -455,6 +455,12 @@ impl Store {
         if from.revision < *freed {
             return Err(*oldest);
         }
+        if let (Range::Key(key), WatchScope::Changes) = (range, scope)
+            && from.revision < newest
+            && self.changes.last_revision(key, self.records.get(key)) <= from.revision
+        {
+            return Ok((Vec::new(), WatchPosition { revision: newest, changes: 0 }));
+        }
         let start = self.changes.count_through(from.revision);
         let known = usize::try_from(from.changes).unwrap_or(usize::MAX);
         let start = start.saturating_add(known).min(kept.len());
@@ -470,7 +476,7 @@ impl Store {
             if bytes >= bytes_max || scanned >= SCANNED_MAX {
                 return Ok((found, at));
             }
-            self.spend(cost::NEXT_CHANGE);
+            self.spend(cost::WATCHED_CHANGE);
             at.changes += 1;
             if change.is_watched(range, scope) {
                 let item = |record: &Option<Record>| {

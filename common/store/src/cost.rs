@@ -19,6 +19,9 @@ pub(crate) mod scan {
 
 /// Looking at the next change in the history.
 pub(crate) const NEXT_CHANGE: u64 = 32;
+
+/// The same for a watch, which must fetch the key from a record that is rarely in the cache.
+pub(crate) const WATCHED_CHANGE: u64 = 512;
 /// One step of a transaction.
 pub(crate) const STEP: u64 = 4 << 10;
 /// The cost limit for one slice of a long command.

@@ -137,3 +137,22 @@ fn an_eager_watcher_has_a_second_to_fetch_compacted_changes() {
     watch(&mut driver, 3, "a", 1, true);
     assert_eq!(answers(&mut driver), ["3: compacted up to 3"]);
 }
+
+#[test]
+fn watches_that_have_missed_many_changes_take_only_a_short_turn() {
+    let mut driver = driver();
+    let store = driver.store.as_mut().unwrap();
+    for index in 1..=70_000 {
+        store.replay(Entry::of(EntryId::new(1, index), put("other")));
+    }
+    let (from, key) = (WatchPosition { revision: Revision(1), changes: 0 }, "a".into());
+    let mut searches_in_a_turn = |range| {
+        store.begin_turn();
+        let search = |_: &_| {
+            store.changes_after(from, (&range, WatchScope::Changes), 1).is_ok() && !store.is_busy()
+        };
+        (0..1_000).take_while(search).count()
+    };
+    assert!(searches_in_a_turn(Range::prefix(&key)) < 8);
+    assert_eq!(searches_in_a_turn(Range::Key(key)), 1_000);
+}
