@@ -35,7 +35,7 @@ jobs:
         parts:
           - spec seeds seeds-shards mutants
           - seeds-mqtt seeds-ledger seeds-sites seeds-archive properties
-          - power releases costs attacks
+          - power releases costs attacks crowds
           - watches comparison sites shards api
           - network upgrade boot floating
           - clients devices perfetto
