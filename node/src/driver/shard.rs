@@ -73,10 +73,7 @@ impl Driver {
         if let Some(refused) = other_shard(Some(store), change.shard.filter(|_| !makes_shard)) {
             return Err(refused);
         }
-        // Displaced shards can move to other addresses.
-        let moves = store.shard_id().is_some()
-            && matches!(command, Some(ShardCommand::Add { .. } | ShardCommand::Relocate { .. }));
-        if let Some(refused) = self.displaced().filter(|_| !makes_shard && !moves) {
+        if let Some(refused) = self.displaced().filter(|_| !makes_shard) {
             return Err(refused);
         }
         let Some(id) = store.shard_id() else { return Ok(()) };

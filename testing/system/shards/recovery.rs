@@ -288,6 +288,27 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
 }
 
 #[test]
+fn neither_side_can_leave_disputed_addresses() {
+    let mut cluster = start(2, 2);
+    cluster.fleet_mut(2).kill(0);
+    restart_after(&mut cluster, 1, "rm -r data-0");
+    expect(&run(&cluster, "init"), 0, "founded");
+    ok(&cluster, &format!("shard add {}", addresses(&cluster, 3)));
+    cluster.start_machine(2, 0, &[]);
+    for at in [1, 3] {
+        wait_until("it refuses", || {
+            stdout(&run_at(&cluster, at, "status --json")).matches("\"displaced\"").count() == 2
+        });
+    }
+    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 4));
+    expect(&run_at(&cluster, 2, &replace), 3, "would serve its own copy");
+    cluster.fleet_mut(1).kill(0);
+    expect(&run_at(&cluster, 3, &replace), 3, "another sharded cluster");
+    cluster.fleet_mut(3).kill(0);
+    expect(&run_at(&cluster, 2, &replace), 0, "shard resume 1");
+}
+
+#[test]
 fn recovered_shards_serve_no_keys_until_an_old_shard_that_has_returned_is_stopped() {
     let mut cluster = start(2, 1);
     ok(&cluster, "backup all.jsonl");

@@ -92,6 +92,7 @@ pub async fn enter(
             return Ok(Entered::Known(*id));
         }
         Some((id, _)) => {
+            shards.check_no_displacer(target, None).await?;
             shards.first().send(ShardCommand::Add { own, id: *id, new }).await?;
             return Ok(Entered::Updated(*id));
         }
@@ -245,6 +246,7 @@ pub(super) async fn replace_first(
     shards.expect_sharded().map_err(|it| it.hint(hint))?;
     let (addresses, client) = connect_new(target, addresses, timeout).await?;
     let site = site_of(&client, STATUS_TIMEOUT).await?;
+    shards.check_no_displacer(target, Some(site.cluster)).await?;
     let candidate = Shard::new(ShardId::FIRST, &addresses, client.pinned(), timeout);
     let survey = shards.survey_once().await;
     let others = || survey.reports.values().filter(|it| it.status.id != ShardId::FIRST);

@@ -207,6 +207,7 @@ impl Resume<'_> {
 
     async fn open_with_successors(&self) -> Result<Shards, Failure> {
         let shards = Shards::open(self.target, self.timeout).await?;
+        shards.check_no_displacer(self.target, None).await?;
         admit_successors(self.target, &shards, self.timeout).await?;
         Shards::open(self.target, self.timeout).await
     }

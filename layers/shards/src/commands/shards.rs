@@ -10,11 +10,13 @@ use quorate_admin::Operator;
 use quorate_admin::health::Health;
 use quorate_client::Error;
 use quorate_client::router::command::{Answer, Range, ShardCommand, ShardError, Txn};
-use quorate_client::router::{ChangeOptions, ReadOptions, Router, ShardId};
+use quorate_client::router::{ChangeOptions, Credentials, ReadOptions, Router, ShardId};
+use quorate_protocol::finding::kinds;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
+use quorate_transport::dial::keeper::identify_all;
 
 use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_io::exit::{Code, Failure};
@@ -132,6 +134,43 @@ impl Shards {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Shard> {
         self.all.values()
+    }
+
+    /// Refuses while a cluster other than `newcomer` has displaced a shard. That cluster refuses requests only as long as
+    /// the map has its addresses, so giving the shard other addresses would give its keys two owners.
+    pub(super) async fn check_no_displacer(
+        &self,
+        target: &ClusterTarget,
+        newcomer: Option<ClusterId>,
+    ) -> Result<(), Failure> {
+        let credentials = Credentials { login: None, ..target.credentials.clone() };
+        let sites = || self.map.shards.values();
+        let addresses = sites().flat_map(|it| &it.addresses);
+        for (address, found) in identify_all(addresses, &credentials).await {
+            let cluster = found.disk.cluster;
+            let is_ours =
+                sites().any(|it| it.cluster == cluster || found.lineage.succeeds(it.cluster));
+            if is_ours || cluster == ClusterId::default() || newcomer == Some(cluster) {
+                continue;
+            }
+            let other = Router::open([&address], credentials.clone())?;
+            let nodes = Operator::new(&other).status(STATUS_TIMEOUT).await.nodes;
+            let nodes = Vec::from_iter(nodes.into_iter().filter_map(|it| it.status.ok()));
+            // One machine of an unrelated sharded cluster may have reused an address, and displaces nothing.
+            let is_sharded = nodes.iter().any(|it| it.shard.is_some());
+            let mut findings = nodes.iter().flat_map(|it| &it.findings);
+            if !is_sharded || findings.any(|it| it.is(&kinds::SHARD_DISPLACED)) {
+                return Err(Failure::refused(format!(
+                    "another cluster runs at {address}, and would serve its own copy of the keys after this change"
+                ))
+                .hint(format!(
+                    "save its keys with `quorate backup FILE --from {address}`, and likewise those of its other shards, \
+                     if it has any. Stop all their machines, keep them down, and repeat this command; see \
+                     docs/runbooks/shard-lost.md"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Asks each shard once.

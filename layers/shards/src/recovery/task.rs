@@ -176,22 +176,16 @@ impl OwnShard {
         (count > smaller / 2).then(|| drop(self.rivals.borrow_mut().insert(shard, rival)))
     }
 
-    /// Tells all shards of a rival's map to refuse requests, also while the rival itself is down. Forgets the rival once
-    /// its map no longer has the addresses at which it was found.
+    /// Tells all shards of a rival's map to refuse requests, also while the rival itself is down.
     async fn stop_rival(&self, shard: ShardId) -> Option<()> {
         let own = self.status.borrow().clone()?;
         let rival = self.rivals.borrow().get(&shard).filter(|it| core::is_rival(&own, it))?.clone();
-        let (claim, taken) =
-            (self.claim(shard, true)?, &rival.map.shards.get(&rival.id)?.addresses);
+        let claim = self.claim(shard, true)?;
         let stop = async |site: &Site| {
             let other = self.shards.open_site(site).ok()?;
             other.connection().discover(DISPLACER_TIMEOUT, Duration::ZERO).await.ok()?;
             tell(&other, other.connection().nodes().iter().map(|(_, at)| &**at), &claim).await;
-            let map = current_status(&other, DISPLACER_TIMEOUT).await.ok()??.map;
-            let mut addresses = map.shards.values().flat_map(|it| &it.addresses);
-            let has_left =
-                map.version > rival.map.version && !addresses.any(|it| taken.contains(it));
-            has_left.then(|| self.rivals.borrow_mut().remove(&shard))
+            Some(())
         };
         join_all(rival.map.shards.values().map(stop)).await;
         Some(())
