@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::command::{
     COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
@@ -32,6 +32,8 @@ pub const BATCH_ENTRIES_MAX: usize = 4_096;
 
 /// The approximate size of an entry in a batch, excluding its keys and values.
 const FRAME_BYTES_ABOUT: usize = 80;
+/// The unused capacity that is not worth a copy of a small batch.
+const SPARE_BYTES_MAX: usize = 512;
 
 /// An entry that has been ordered but not yet applied to the local state.
 #[derive(Clone, Debug)]
@@ -158,7 +160,10 @@ impl Orderer {
             let entry = Entry { id, time, author, token: Some(token), command };
             self.add(&mut batch, &entry, Some((claim, Some(call))));
         }
-        Batch { bytes: batch.freeze(), last: id }
+        // The estimate is far too high for many small operations, and the cache of recent batches counts only their length.
+        let is_oversized = batch.capacity() > 2 * batch.len() + SPARE_BYTES_MAX;
+        let bytes = if is_oversized { Bytes::copy_from_slice(&batch) } else { batch.freeze() };
+        Batch { bytes, last: id }
     }
 
     fn add(&mut self, batch: &mut BytesMut, entry: &Entry, claim: Option<(Claim, Option<CallId>)>) {

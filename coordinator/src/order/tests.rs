@@ -63,6 +63,16 @@ fn a_batch_is_limited_and_the_coordinators_commands_fill_only_half_of_it() {
     assert_eq!((orderer.own.len(), orderer.waiting.len()), (10, 10));
 }
 
+#[test]
+fn a_batch_keeps_no_memory_that_it_does_not_use() {
+    let mut orderer = Orderer::default();
+    let command = Command::Compact { revision: Revision(1) };
+    assert!(orderer.waiting.push(change(Author::MACHINE, command, 100_000)));
+    let limits = &Patterns::compile(&Settings::default()).unwrap();
+    let batch = in_step(|step| orderer.order(step, EntryId::ZERO, limits, &mut Shares::default()));
+    assert!(BytesMut::from(batch.bytes).capacity() < 1_000);
+}
+
 /// Otherwise a lease that arrives with a slice would never expire, and the source would revoke one that has left.
 #[test]
 fn the_leases_that_move_with_a_slice_are_reported() {
