@@ -9,12 +9,25 @@ use quorate_transport::admission::limits::{OVERFLOW_BYTES_PER_SECOND, SHORT_BYTE
 
 use super::Driver;
 
-/// The long writes of each user in the current second, while the history overflows.
+/// The time until which each user's long writes have used up the ration, while the history overflows. A write of any size
+/// passes if the ration is not used up, so one user cannot shut out another's.
 #[derive(Debug, Default)]
-pub(super) struct Rations {
-    until: Moment,
-    used_bytes: BTreeMap<Option<Name>, usize>,
+pub(super) struct Rations(BTreeMap<Option<Name>, Moment>);
+
+impl Rations {
+    fn take(&mut self, now: Moment, user: Option<Name>, bytes: usize) -> Result<(), UsedUp> {
+        let used_until = self.0.get(&user).map_or(now, |until| now.max(*until));
+        if used_until >= now + Millis(1_000) {
+            return Err(UsedUp);
+        }
+        self.0.retain(|_, until| *until > now);
+        let time = Millis(bytes as u64 * 1_000 / OVERFLOW_BYTES_PER_SECOND as u64);
+        self.0.insert(user, used_until + time);
+        Ok(())
+    }
 }
+
+struct UsedUp;
 
 impl Driver {
     /// Returns the memory that this machine has for the state, unless an operator has set more.
@@ -32,17 +45,23 @@ impl Driver {
             return false;
         };
         let bytes = store.history_bytes_of(command);
-        if bytes <= SHORT_BYTES_MAX {
-            return false;
-        }
-        if self.now >= self.rations.until {
-            self.rations = Rations { until: self.now + Millis(1_000), ..Rations::default() };
-        }
-        let used = self.rations.used_bytes.entry(author.who.account()).or_default();
-        let exceeds = used.saturating_add(bytes) > OVERFLOW_BYTES_PER_SECOND;
-        if !exceeds {
-            *used += bytes;
-        }
-        exceeds
+        bytes > SHORT_BYTES_MAX && self.rations.take(self.now, author.who.account(), bytes).is_err()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_write_passes_and_delays_only_the_next_one_of_its_user() {
+        let mut rations = Rations::default();
+        let mut passes = |ms, user: Option<Name>| {
+            rations.take(Moment(0) + Millis(ms), user, 3 * OVERFLOW_BYTES_PER_SECOND).is_ok()
+        };
+        assert!(passes(0, None));
+        assert!(!passes(1_900, None));
+        assert!(passes(1_900, Some(Name::root())));
+        assert!(passes(2_100, None));
     }
 }

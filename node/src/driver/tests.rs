@@ -298,10 +298,10 @@ fn an_overflowing_history_slows_its_writers_and_is_kept_only_for_a_checkpoint() 
         driver.exceeds_ration(&Author::of(&who, None), &Command::Txn(txn))
     };
     let touch = Put { value: None, ..Put::of("k".into(), "".into()) };
-    assert!(exceeds("ann", Txn::of([Operation::Put(touch)])));
+    assert!(!exceeds("ann", Txn::of([Operation::Put(touch)])));
     let mut writes = |user, bytes| exceeds(user, Txn::put("k", vec![0; bytes]));
-    let outcomes = [("ann", 300_000), ("ann", 300_000), ("ann", 100), ("bob", 300_000)];
-    assert_eq!(outcomes.map(|(user, bytes)| writes(user, bytes)), [false, true, false, false]);
+    let outcomes = [("ann", 300_000), ("ann", 100), ("bob", 600_000), ("bob", 300_000)];
+    assert_eq!(outcomes.map(|(user, bytes)| writes(user, bytes)), [true, false, false, true]);
     tick(&mut driver, 1);
     assert!(!driver.history_overflows());
 
