@@ -159,7 +159,7 @@ pub struct Ticket {
     /// Set for a watch. The first one of a connection has the part of `head_bytes` that the connection pays.
     watch: OnceLock<Option<Held>>,
     /// The room that a long body has waited for.
-    upload: Mutex<Option<Held>>,
+    upload: Mutex<Option<(Held, Held)>>,
 }
 
 impl Ticket {
@@ -221,7 +221,7 @@ impl Ticket {
             return true;
         }
         let account = self.account();
-        let reserving = account.uploads.reserve(if rest.is_some() { known } else { PAGE_BYTES });
+        let reserving = account.reserve_upload(if rest.is_some() { known } else { PAGE_BYTES });
         let held = Box::pin(tokio::time::timeout(timeout, reserving)).await;
         held.map(|held| *self.upload.lock() = Some(held)).is_ok()
     }
@@ -231,7 +231,12 @@ impl Ticket {
     pub fn end_body(&self, bytes: usize) -> bool {
         self.has_read_body.store(true, Ordering::Relaxed);
         let mut upload = self.upload.lock();
-        upload.as_mut().filter(|it| it.amount() > bytes).map(|it| it.shrink_to(bytes)).is_some()
+        upload
+            .as_mut()
+            .map(|(room, _)| room)
+            .filter(|it| it.amount() > bytes)
+            .map(|it| it.shrink_to(bytes))
+            .is_some()
     }
 
     /// Charges the part of the body that is in memory. Returns `false` if the request must be refused.
@@ -239,7 +244,7 @@ impl Ticket {
     pub fn hold_body(&self, bytes: usize) -> bool {
         // The charge for the head includes a short body, so that the reserve is enough for a lease renewal.
         let more = bytes.saturating_sub(
-            self.head_bytes / 2 + self.upload.lock().as_ref().map_or(0, Held::amount),
+            self.head_bytes / 2 + self.upload.lock().as_ref().map_or(0, |(room, _)| room.amount()),
         );
         let included = self.watch.get().into_iter().flatten().map(Held::amount).sum();
         let bytes = (self.head_bytes + more).saturating_sub(included);

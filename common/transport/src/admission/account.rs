@@ -11,7 +11,9 @@ use quorate_protocol::access::{Name, Principal};
 use tokio::sync::Semaphore;
 
 use super::budget::{Budget, Held, PerKey};
-use super::limits::{GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, USER_IN_FLIGHT_MAX, limits};
+use super::limits::{
+    ASSURED_UPLOAD_BYTES, GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, USER_IN_FLIGHT_MAX, limits,
+};
 use super::owner::SourceAddress;
 
 /// The interval at which the first waiting response of an account looks for room.
@@ -35,7 +37,9 @@ pub struct Account {
     /// The changes that wait for the account's watches. This is a part of `requests`.
     pub changes: Arc<Budget>,
     /// The room in `requests` for HTTP/1 bodies. Uploads that wait for it leave room for other requests.
-    pub uploads: Room,
+    uploads: Room,
+    /// The account's part of the process's room for the longest bodies.
+    long_uploads: Room,
     /// Responses that are being built, or that the client has not read.
     pub responses: Arc<Budget>,
     /// The room in `responses` for the changes that watches send, which is at most half of it.
@@ -116,6 +120,7 @@ pub struct Accounts {
     all: PerKey<Holder, Account>,
     clients: Arc<Budget>,
     reserves: Arc<Budget>,
+    long_uploads: Arc<Budget>,
     /// The account that the sources divide.
     unauthenticated: Account,
     /// The refusals that clients have not read. They cannot be charged to an account, which had no room.
@@ -134,11 +139,13 @@ impl Accounts {
     pub fn new(limits: Limits) -> Self {
         let clients = Arc::new(Budget::new(limits.client_bytes));
         let reserves = Arc::new(Budget::new(limits.reserve_bytes));
+        let long_uploads = Arc::new(Budget::new(limits.client_bytes / 4));
         let parts = [(); 3].map(|()| clients.part(limits.user_bytes));
         Self {
             limits,
             all: PerKey::default(),
-            unauthenticated: Account::new(parts, reserves.part(usize::MAX), &limits),
+            unauthenticated: Account::new(parts, reserves.part(usize::MAX), &long_uploads, &limits),
+            long_uploads,
             clients,
             reserves,
             refusals: Arc::new(Budget::new(limits.reserve_bytes)),
@@ -152,7 +159,7 @@ impl Accounts {
             let Account { requests, responses, running, reserve, .. } = &self.unauthenticated;
             return self.all.get(Holder::Source(SourceAddress::of(address)), || {
                 let parts = [requests, responses, running].map(|all| all.part(usize::MAX));
-                Account::new(parts, reserve.part(RESERVE_BYTES), &self.limits)
+                Account::new(parts, reserve.part(RESERVE_BYTES), &self.long_uploads, &self.limits)
             });
         }
         self.of_user(who)
@@ -164,7 +171,7 @@ impl Accounts {
         self.all.get(Holder::Principal(who.account()), || {
             let bytes_max = if who.is_limited() { self.limits.user_bytes } else { usize::MAX };
             let parts = [(); 3].map(|()| self.clients.part(bytes_max));
-            Account::new(parts, self.reserves.part(RESERVE_BYTES), &self.limits)
+            Account::new(parts, self.reserves.part(RESERVE_BYTES), &self.long_uploads, &self.limits)
         })
     }
 
@@ -176,12 +183,18 @@ impl Accounts {
 }
 
 impl Account {
-    fn new(parts: [Arc<Budget>; 3], reserve: Arc<Budget>, limits: &Limits) -> Self {
+    fn new(
+        parts: [Arc<Budget>; 3],
+        reserve: Arc<Budget>,
+        long_uploads: &Arc<Budget>,
+        limits: &Limits,
+    ) -> Self {
         let [requests, responses, running] = parts;
         let reading_kib = limits.user_bytes >> 10;
         Self {
             changes: requests.part(usize::MAX),
             uploads: Room::of(requests.part(usize::MAX)),
+            long_uploads: Room::of(long_uploads.part(usize::MAX)),
             watches: Room::of(responses.part(usize::MAX)),
             answers: Room::of(Arc::clone(&responses)),
             requests,
@@ -215,6 +228,19 @@ impl Account {
             let may_use_reserve = urgency == Urgency::Urgent || holds_little;
             may_use_reserve.then(|| self.reserve.try_hold(bytes))?
         })
+    }
+
+    /// Waits for room for a body. Keep both reservations until its request ends.
+    pub async fn reserve_upload(&self, bytes: usize) -> (Held, Held) {
+        let Room { budget, queue } = &self.long_uploads;
+        let mut long = budget.hold(0);
+        if bytes > ASSURED_UPLOAD_BYTES {
+            let _first = queue.lock().await;
+            while !long.grow_to(bytes) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        (self.uploads.reserve(bytes).await, long)
     }
 
     /// Reserves [`Room`] for a response that is no watch's.
@@ -362,5 +388,16 @@ mod tests {
         drop(unread);
         assert!(ann.try_reserve_response(1 << 20).is_none(), "it would overtake");
         assert_eq!(waiting.await.amount(), 1 << 20);
+    }
+
+    #[tokio::test]
+    async fn the_longest_uploads_of_many_users_leave_room_to_run_them() {
+        let accounts = Accounts::new(Limits::for_memory(1 << 30));
+        let users = Vec::from_iter((0..24).map(|it| user(&accounts, &format!("u{it}"))));
+        let admitted = users.iter().filter_map(|it| it.reserve_upload(15 << 20).now_or_never());
+        let admitted = Vec::from_iter(admitted);
+        assert_eq!(admitted.len(), 2);
+        assert!(users[0].run(15 << 20, Urgency::Ordinary).is_some());
+        assert!(users[23].reserve_upload(ASSURED_UPLOAD_BYTES).now_or_never().is_some());
     }
 }

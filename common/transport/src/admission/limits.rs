@@ -113,6 +113,9 @@ pub const CONTESTED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The long writes that each user may make while the history overflows.
 pub const OVERFLOW_BYTES_PER_SECOND: usize = 512 * KIB;
 
+/// Every user can upload one body of this size, whatever others hold. Longer ones share a quarter of the memory for clients.
+pub const ASSURED_UPLOAD_BYTES: usize = 2 * MIB;
+
 /// The longest that an upload waits for room.
 pub const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(30);
 
