@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -55,6 +56,8 @@ pub struct Links {
     /// An address of each cluster that has answered before the client chose one.
     candidates: Mutex<BTreeMap<ClusterId, String>>,
     routes: Arc<Routes>,
+    /// See [`Links::wait_for_transfers`].
+    waits_for_transfers: Arc<AtomicBool>,
     processes: Mutex<BTreeMap<Address, Arc<Process>>>,
 }
 
@@ -108,17 +111,19 @@ impl Links {
             follows_successors,
             candidates: Mutex::default(),
             routes,
+            waits_for_transfers: Arc::default(),
             processes: Mutex::default(),
         }
     }
 
     pub(super) fn anew(&self) -> Self {
-        Self::new(
+        let new = Self::new(
             self.given.clone(),
             self.credentials.clone(),
             self.home.clone(),
             self.own_node.clone(),
-        )
+        );
+        Self { waits_for_transfers: Arc::clone(&self.waits_for_transfers), ..new }
     }
 
     pub(super) fn for_shard(&self, given: Vec<Address>, cluster: ClusterId) -> Self {
@@ -130,8 +135,30 @@ impl Links {
             follows_successors: false,
             candidates: Mutex::default(),
             routes: Arc::new(self.routes.for_shard(cluster)),
+            waits_for_transfers: Arc::clone(&self.waits_for_transfers),
             processes: Mutex::default(),
         }
+    }
+
+    /// Counts the timeouts of requests from their last progress, for a program that must get through however slow its link is.
+    pub fn wait_for_transfers(&self) {
+        self.waits_for_transfers.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes one attempt of a request.
+    pub(super) async fn call(
+        &self,
+        link: &NodeLink,
+        request: KvRequest,
+        timeout: Duration,
+    ) -> Result<KvResponse, Failure> {
+        let answer = match link {
+            NodeLink::Socket(link) if self.waits_for_transfers.load(Ordering::Relaxed) => {
+                Box::pin(link.transfer(request, timeout)).await
+            }
+            link => link.call(request, timeout).await,
+        };
+        answer.map_err(|error| self.failure_of(&error))
     }
 
     /// The addresses that the connection starts from.
@@ -255,7 +282,7 @@ impl Links {
         })
     }
 
-    pub(super) fn failure_of(&self, error: &CallError) -> Failure {
+    fn failure_of(&self, error: &CallError) -> Failure {
         if let CallError::Rejected(ConnectError::Revoked) = error
             && let Some(tls) = &self.credentials.tls
             && let Some(user) = tls.owner().name().cloned()
@@ -314,7 +341,7 @@ impl Links {
         // The link may still be connecting. A probe that left no time for the answer would drop each new connection.
         let timeout = PROBE_TIMEOUT.max(self.setup_time());
         Some(async move {
-            let answer = process.node.call(KvRequest::Coordinator {}, timeout).await;
+            let answer = process.node.transfer(KvRequest::Coordinator {}, timeout).await;
             *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
             // The relay might be at fault. Reconnect to the other nodes too, because otherwise the next call to each of
             // them would also time out.

@@ -215,8 +215,7 @@ impl Shell {
         let links = Arc::clone(&self.links);
         let call = async move {
             let timeout = deadline.saturating_duration_since(Instant::now());
-            let answer = link.call(request, timeout).await;
-            Event::Answered(id, answer.map_err(|error| links.failure_of(&error)))
+            Event::Answered(id, links.call(&link, request, timeout).await)
         };
         self.in_flight.push(Box::pin(Abortable::new(call, registration).map(Result::ok)));
     }

@@ -371,13 +371,13 @@ async fn a_peer_that_fell_silent_is_dialed_anew() {
     let link = link(&process.address);
     let timeout = Duration::from_millis(20);
     let mut held = Vec::new();
-    // On a slow machine, the first calls may time out before they are sent.
-    while held.is_empty() {
+    // The calls that have waited for the connection say nothing about it.
+    while held.is_empty() || link.abandoned_connections().dead == 0 {
+        assert!(held.len() < 10, "the link keeps a silent connection");
         let error = link.call(request(1), timeout).await.unwrap_err();
         assert!(matches!(error, CallError::TimedOut { .. } | CallError::NotSent(_)), "{error}");
         held.extend(process.inbox.try_recv().ok());
     }
-    assert!(link.abandoned_connections().dead > 0);
     // The link dials again for the next call. The first connection ends once no call waits for it.
     let answers = async {
         loop {

@@ -4,7 +4,7 @@
 //! or after [`Link::open`], and then drives the connection: it delivers all responses that have arrived, sends the
 //! queued requests, and flushes once.
 //!
-//! At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only
+//! At most [`IN_FLIGHT_MAX`](crate::wire::frame::IN_FLIGHT_MAX) requests are unanswered. The queue has no limit of its own, because it holds only
 //! requests whose callers are still waiting. Dropping a call removes it from the queue. If the request was already
 //! sent, its response is ignored.
 //!
@@ -16,7 +16,7 @@
 //! queued. A call never gets that error from a dial that started earlier, or by timing out during the backoff.
 //!
 //! A peer can fail without closing the connection. If a call times out and not even part of a response has arrived since
-//! it was queued, the next call dials again. Calls in flight on the old connection can still get their responses on that
+//! it was queued, the next call dials again, unless the connection was opened only meanwhile. Calls in flight on the old connection can still get their responses on that
 //! connection.
 //!
 //! The peer is not trusted. A response that nobody has asked for, or that is too long for its request, ends the
@@ -25,18 +25,18 @@
 //! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
 //! call. `docs/internals/performance-design.md` has the figures.
 
+mod dialed;
 mod error;
 mod in_flight;
+mod progress;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures::Sink;
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
@@ -47,12 +47,12 @@ use crate::cluster::KnownCluster;
 use crate::dial::{ConnectError, connect};
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
+use crate::wire::DEADLINE_MS_MAX;
 use crate::wire::connection::ClientConnection;
-use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::hello::Hello;
-use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+use dialed::DialedConnection;
 pub use error::CallError;
-use in_flight::InFlight;
+use progress::Progress;
 use quorate_protocol::ids::DiskId;
 
 /// The timeout of one dial, including the hello.
@@ -116,8 +116,7 @@ struct State<Req, Resp> {
     is_opening: bool,
     /// The id of the first call that was queued after the last response on this connection.
     first_unheard: u64,
-    /// The number of times that a further part of a long response has arrived.
-    parts_received: u64,
+    progress: Progress,
     abandoned: AbandonedConnections,
 }
 
@@ -134,6 +133,8 @@ pub struct AbandonedConnections {
 struct QueuedCall<Req, Resp> {
     request: Req,
     deadline: Instant,
+    /// The time that the peer gets, however long the call was queued.
+    timeout_min: Duration,
     caller: ResponseSender<Resp>,
 }
 
@@ -194,7 +195,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             wants_new_connection: false,
             is_opening: false,
             first_unheard: 0,
-            parts_received: 0,
+            progress: Progress::default(),
             abandoned: AbandonedConnections::default(),
         };
         let broken = Notify::new();
@@ -254,12 +255,12 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         self.run::<false>(request, timeout)
     }
 
-    /// Like [`call`](Self::call), but starts the timeout again if a response is arriving when it expires. A long
-    /// response can therefore cross a slow network.
+    /// Like [`call`](Self::call), but the timeout counts from the call's last progress. A long request or response
+    /// can therefore cross a slow network.
     ///
     /// # Errors
     /// As for `call`.
-    pub fn download(
+    pub fn transfer(
         &self,
         request: Req,
         timeout: Duration,
@@ -267,11 +268,11 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         self.run::<true>(request, timeout)
     }
 
-    fn run<const IS_DOWNLOAD: bool>(
+    fn run<const IS_TRANSFER: bool>(
         &self,
         request: Req,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp, IS_DOWNLOAD>
+    ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp, IS_TRANSFER>
     {
         let shared = Arc::clone(&self.shared);
         async move {
@@ -279,14 +280,20 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             let mut deadline = Instant::now() + timeout;
             let (caller, mut answer) = oneshot::channel();
             let method = method_of(&request);
-            let call = shared.enqueue(QueuedCall { request, deadline, caller });
+            let timeout_min = if IS_TRANSFER { timeout } else { Duration::ZERO };
+            let call = shared.enqueue(QueuedCall { request, deadline, timeout_min, caller });
+            let mut is_on_its_way = true;
             let answer = loop {
-                let parts = || IS_DOWNLOAD.then(|| shared.state().parts_received);
-                let before = parts();
-                match timeout_at(deadline, &mut answer).await {
-                    Err(_) if parts() > before => deadline = Instant::now() + timeout,
-                    answer => break answer,
+                let answer = timeout_at(deadline, &mut answer).await;
+                if answer.is_ok() || !IS_TRANSFER {
+                    break answer;
                 }
+                let progress = &shared.state().progress;
+                match progress.last(is_on_its_way).map(|at| at + timeout) {
+                    Some(later) if later > Instant::now() => deadline = later,
+                    _ => break answer,
+                }
+                is_on_its_way = progress.reached <= call.id;
             };
             match answer {
                 // Reject a response to a different method, because a generated client would panic on it.
@@ -300,6 +307,18 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
                 Err(_) => Err(call.time_out(timeout)),
             }
         }
+    }
+
+    /// Returns whether a part of a long request or response has arrived since the previous call.
+    #[must_use]
+    pub fn take_progress(&self) -> bool {
+        std::mem::take(&mut self.shared.state().progress.is_transferring)
+    }
+
+    /// Whether the last dial has failed, so that the next one may wait for a backoff.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.shared.state().failed.is_some()
     }
 
     /// Waits until a connection ends. Returns immediately if one has ended since the previous call. A broken connection
@@ -348,12 +367,9 @@ impl<Req: Message, Resp: Message> LinkInner<Req, Resp> {
                 state.failed = None;
                 state.is_usable = true;
                 state.wants_new_connection = false;
-                // Track only calls that can be sent on the new connection. Timeouts of calls on an earlier connection
-                // must not mark the new connection as dead.
-                state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
-                let address = self.address.clone();
-                let in_flight = InFlight::new();
-                Some(DialedConnection { connection, address, in_flight, received: 0 })
+                // The calls so far have spent their time waiting for this connection, so their timeouts say nothing about it.
+                state.first_unheard = state.next_id;
+                Some(DialedConnection::new(connection, self.address.clone()))
             }
             Err(why) => {
                 let is_proof = matches!(why, ConnectError::NoListener { .. });
@@ -463,132 +479,6 @@ fn poll_queue<Req, Resp>(
     }
     drop(state);
     Poll::Ready(Some(shared))
-}
-
-/// An open connection and the calls on it.
-struct DialedConnection<Req, Resp> {
-    connection: ClientConnection<Req, Resp>,
-    address: String,
-    /// The unanswered requests, at most [`IN_FLIGHT_MAX`].
-    in_flight: InFlight<Resp>,
-    /// The number of responses received.
-    received: u64,
-}
-
-impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
-    /// Runs the link's calls until the connection ends, or until the peer is unresponsive while a call waits to be
-    /// sent. Returns whether the peer has responded, and has sent nothing invalid.
-    async fn run(mut self, link: &Weak<LinkInner<Req, Resp>>) -> bool {
-        self.carry(link).await;
-        if let Some(shared) = link.upgrade() {
-            shared.state().is_usable = false;
-            shared.broken.notify_one();
-        }
-        let has_answered = self.received > 0;
-        if !self.in_flight.is_empty() {
-            // The peer is unresponsive, but the outstanding responses may still arrive.
-            tokio::spawn(async move { self.carry(&Weak::new()).await });
-        }
-        has_answered
-    }
-
-    async fn carry(&mut self, link: &Weak<LinkInner<Req, Resp>>) {
-        if let Err(error) = poll_fn(|cx| self.poll(link, cx)).await {
-            self.in_flight.end_all(Some(&CallError::lost(&self.address, error.to_string())));
-            if self.connection.has_invalid_input {
-                self.received = 0;
-            }
-        }
-    }
-
-    /// Delivers all responses, sends the queued requests, and flushes once. Returns `Ready` when the connection has
-    /// ended, or when the peer is unresponsive while a call is queued. If the link no longer exists, closes the
-    /// connection once no caller is waiting.
-    fn poll(
-        &mut self,
-        link: &Weak<LinkInner<Req, Resp>>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), FrameError>> {
-        let before = self.received;
-        let buffered = self.connection.input().len();
-        // Read responses first, because they free capacity for requests.
-        while let Poll::Ready(frame) =
-            self.connection.poll_frame(cx, |bytes| self.in_flight.length_max(bytes))?
-        {
-            if frame.is_none() {
-                self.in_flight.end_all(None);
-                return Poll::Ready(Ok(()));
-            }
-            self.deliver()?;
-        }
-        if let Some(shared) = link.upgrade() {
-            let mut state = shared.state();
-            let has_grown = self.connection.input().len() > buffered;
-            state.parts_received += u64::from(has_grown);
-            if self.received > before || has_grown {
-                state.first_unheard = state.next_id;
-                state.is_usable = true;
-            }
-            let is_replaced = !state.is_usable || state.wants_new_connection;
-            if is_replaced && !state.queue.is_empty() {
-                return Poll::Ready(Ok(()));
-            }
-            drop(state);
-            self.send_all(&shared, cx)?;
-        } else if !self.in_flight.poll_has_caller(cx) {
-            self.in_flight.forget_abandoned();
-            return Pin::new(&mut self.connection).poll_close(cx);
-        }
-        // If the socket buffer is full, the task is woken when it has space again.
-        let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
-        Poll::Pending
-    }
-
-    /// Passes the response that has arrived to its caller.
-    fn deliver(&mut self) -> Result<(), FrameError> {
-        self.received += 1;
-        let caller = self.in_flight.take(self.connection.input());
-        let Some(caller) = caller.map_err(|error| self.connection.reject_input(error))? else {
-            return self.connection.skip_frame();
-        };
-        let (outcome, result) = match self.connection.decode_frame() {
-            Ok(Reply::Done { body, .. }) => (Ok(body), Ok(())),
-            Ok(Reply::Failed { detail, .. }) => (Err(detail), Ok(())),
-            Err(error) => (Err(error.to_string()), Err(error)),
-        };
-        // Fails if the caller has stopped waiting.
-        let _ = caller.send(outcome.map_err(|why| CallError::lost(&self.address, why)));
-        result
-    }
-
-    /// Writes queued requests to the output buffer while there is capacity.
-    fn send_all(
-        &mut self,
-        shared: &LinkInner<Req, Resp>,
-        cx: &mut Context<'_>,
-    ) -> Result<(), FrameError> {
-        self.in_flight.forget_abandoned();
-        loop {
-            let has_room = self.in_flight.len() < IN_FLIGHT_MAX
-                && Pin::new(&mut self.connection).poll_ready(cx)?.is_ready();
-            let mut state = shared.state();
-            let next = if has_room { state.queue.pop_first() } else { None };
-            let Some((id, QueuedCall { request, deadline, caller })) = next else {
-                state.waker = Some(cx.waker().clone());
-                return Ok(());
-            };
-            drop(state);
-            let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-            let deadline_ms = u32::try_from(left).unwrap_or(DEADLINE_MS_MAX);
-            let response_bytes_max = request.response_bytes_max();
-            let call = Call::Request { id, deadline_ms, body: request };
-            match Pin::new(&mut self.connection).start_send(call) {
-                Ok(()) => self.in_flight.insert(id, caller, response_bytes_max),
-                // Nothing was written to the buffer.
-                Err(error) => drop(caller.send(Err(CallError::Unsendable(error)))),
-            }
-        }
-    }
 }
 
 impl<Req, Resp> Clone for Link<Req, Resp> {

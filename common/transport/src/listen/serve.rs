@@ -27,12 +27,15 @@ use crate::admission::budget::{Budget, Held};
 use crate::admission::limits::SHORT_BYTES_MAX;
 use crate::admission::table::{Rivals, Slot};
 use crate::wire::connection::ServerConnection;
-use crate::wire::frame::{FrameError, IN_FLIGHT_MAX};
-use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+use crate::wire::frame::{FrameError, Head, IN_FLIGHT_MAX};
+use crate::wire::{CONFIRMED_BYTES_MIN, Call, DEADLINE_MS_MAX, Reply};
 
 /// The maximum number of responses sent before yielding to the socket and other tasks. This is half of Tokio's
 /// cooperative budget for a task.
 const ANSWERS_PER_TURN_MAX: usize = 64;
+
+/// The shortest time between two confirmations of a slow request's progress.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends the response to one request, from any thread and at any time. If the responder is dropped unused, the client
 /// gets an error.
@@ -212,6 +215,7 @@ where
         unanswered: 0,
         in_output: None,
         is_closing: false,
+        confirmed: None,
     };
     poll_fn(|cx| served.poll(cx)).await
 }
@@ -228,6 +232,8 @@ struct ServedConnection<Req, Resp, S, F> {
     in_output: Option<Held>,
     /// If set, the connection accepts no further requests.
     is_closing: bool,
+    /// The id of the last incomplete request, its confirmed bytes, and when it began or was last confirmed.
+    confirmed: Option<(u64, usize, Instant)>,
 }
 
 /// The state of a connection's output buffer.
@@ -256,11 +262,28 @@ where
                 if self.read_requests(cx)?.is_ready() {
                     return Poll::Ready(Ok(()));
                 }
+                self.confirm_progress()?;
             }
         }
         // If the socket is full, the task is woken when it has space again.
         ready!(Pin::new(&mut self.connection).poll_flush(cx)?);
         if self.is_closing && self.unanswered == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// Tells the dialer that a slow request is still arriving.
+    fn confirm_progress(&mut self) -> Result<(), FrameError> {
+        let input = self.connection.input();
+        let Some(Head { id, .. }) = Head::of(input) else { return Ok(()) };
+        match self.confirmed.filter(|(known, ..)| *known == id) {
+            None => self.confirmed = Some((id, 0, Instant::now())),
+            Some((_, bytes, at)) => {
+                if input.len() >= bytes + CONFIRMED_BYTES_MIN && at.elapsed() >= CONFIRM_INTERVAL {
+                    self.confirmed = Some((id, input.len(), Instant::now()));
+                    Pin::new(&mut self.connection).start_send(Reply::Arriving { id })?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Writes answers to the output buffer.

@@ -114,6 +114,10 @@ impl<In, Out, S> Connection<In, Out, S> {
         &self.peer
     }
 
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.output.len()
+    }
+
     /// Lowers the limit for the length of incoming frames.
     pub fn limit_frames(&mut self, bytes_max: usize) {
         self.frame_bytes_max = bytes_max.min(FRAME_BYTES_MAX);

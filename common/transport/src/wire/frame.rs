@@ -133,13 +133,26 @@ pub(crate) fn end_of_first(buffer: &[u8], length_max: usize) -> Result<usize, Fr
     Ok(LENGTH_BYTES + length)
 }
 
-/// Returns the call id of the [`Reply`](crate::wire::Reply) in the first frame, without decoding its body. Returns `None`
-/// if the id has not arrived, or is malformed.
-pub(crate) fn reply_id(buffer: &[u8]) -> Option<u64> {
-    let end = end_of_first(buffer, FRAME_BYTES_MAX).ok()?.min(buffer.len());
-    let (_, payload) = split(buffer.get(LENGTH_BYTES..end)?).ok()?;
-    let ((_variant, id), _) = postcard::take_from_bytes::<(u32, u64)>(payload).ok()?;
-    Some(id)
+/// The start of a [`Call`](crate::wire::Call) or a [`Reply`](crate::wire::Reply).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head {
+    variant: u32,
+    pub(crate) id: u64,
+}
+
+impl Head {
+    /// Reads the head of the first frame, without decoding its body. Returns `None` if it has not arrived, or is malformed.
+    pub(crate) fn of(buffer: &[u8]) -> Option<Self> {
+        let end = end_of_first(buffer, FRAME_BYTES_MAX).ok()?.min(buffer.len());
+        let (_, payload) = split(buffer.get(LENGTH_BYTES..end)?).ok()?;
+        let ((variant, id), _) = postcard::take_from_bytes(payload).ok()?;
+        Some(Self { variant, id })
+    }
+
+    /// Whether a reply is [`Arriving`](crate::wire::Reply::Arriving).
+    pub(crate) fn is_arriving(self) -> bool {
+        self.variant == 2
+    }
 }
 
 /// Splits a frame into its stamp, empty if it has none, and its payload.

@@ -12,6 +12,9 @@ use crate::wire::trace_context::{LoggedMessage, Traced};
 /// The maximum timeout of a call. Both ends cap longer timeouts at this value.
 pub const DEADLINE_MS_MAX: u32 = 60_000;
 
+/// The least progress of a request that a [`Reply::Arriving`] confirms.
+pub(crate) const CONFIRMED_BYTES_MIN: usize = 1 << 10;
+
 /// A message from the dialer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call<B> {
@@ -43,6 +46,11 @@ pub enum Reply<B> {
         /// The reason.
         detail: String,
     },
+    /// Another part of a slow request has arrived. The answer follows later.
+    Arriving {
+        /// The id of the call.
+        id: u64,
+    },
 }
 
 /// A message that a connection carries.
@@ -63,6 +71,7 @@ impl<B: Serialize + DeserializeOwned + Traced> Wire for Reply<B> {
         Some(match self {
             Self::Done { id, body } => LoggedMessage::Reply { id: *id, body: Ok(body) },
             Self::Failed { id, detail, .. } => LoggedMessage::Reply { id: *id, body: Err(detail) },
+            Self::Arriving { .. } => return None,
         })
     }
 }
@@ -86,5 +95,6 @@ mod tests {
         check(&Reply::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
         let failed = Reply::<u32>::Failed { id: 3, detail: "no".to_owned() };
         check(&failed, &[1, 3, 2, b'n', b'o']);
+        check(&Reply::<u32>::Arriving { id: 3 }, &[2, 3]);
     }
 }

@@ -15,4 +15,5 @@ pub mod trace_context;
 mod trace_fields;
 pub mod connection;
 
+pub(crate) use message::CONFIRMED_BYTES_MIN;
 pub use message::{Call, DEADLINE_MS_MAX, Reply, Wire};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::task::Context;
 
 use super::{CallError, ResponseSender};
-use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError};
+use crate::wire::CONFIRMED_BYTES_MIN;
+use crate::wire::frame::{self, FRAME_BYTES_MAX, FrameError, Head};
 
 pub(super) struct InFlight<Resp> {
     /// The callers by call id, each with the maximum length of its response.
@@ -13,11 +14,13 @@ pub(super) struct InFlight<Resp> {
     /// skipped.
     late: usize,
     late_bytes_max: usize,
+    /// The bytes of requests whose arrival the peer may still confirm.
+    unconfirmed_bytes: usize,
 }
 
 impl<Resp> InFlight<Resp> {
     pub(super) fn new() -> Self {
-        Self { callers: BTreeMap::new(), late: 0, late_bytes_max: 0 }
+        Self { callers: BTreeMap::new(), late: 0, late_bytes_max: 0, unconfirmed_bytes: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -32,32 +35,40 @@ impl<Resp> InFlight<Resp> {
         &mut self,
         id: u64,
         caller: ResponseSender<Resp>,
+        request_bytes: usize,
         response_bytes_max: usize,
     ) {
+        self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(request_bytes);
         self.callers.insert(id, (caller, response_bytes_max));
     }
 
     /// Returns the length limit for the response that starts with `bytes`. Fails if nobody has asked for it.
     pub(super) fn length_max(&self, bytes: &[u8]) -> Result<usize, FrameError> {
-        let Some(id) = frame::reply_id(bytes) else {
+        let Some(head) = Head::of(bytes) else {
             let is_malformed = bytes.len() >= frame::REPLY_HEAD_BYTES_MAX;
             return if is_malformed { Err(Self::unrequested()) } else { Ok(FRAME_BYTES_MAX) };
         };
-        match self.callers.get(&id) {
+        match self.callers.get(&head.id) {
+            _ if head.is_arriving() => Ok(frame::REPLY_HEAD_BYTES_MAX),
             Some((_, bytes_max)) => Ok(*bytes_max),
             None if self.late > 0 => Ok(self.late_bytes_max),
             None => Err(Self::unrequested()),
         }
     }
 
-    /// Removes and returns the caller of the complete response at the start of `bytes`. Returns `None` for a late
-    /// response.
+    /// Removes and returns the caller of a complete response. Returns `None` for a late response, and for the confirmation of
+    /// a part of a request.
     pub(super) fn take(
         &mut self,
-        bytes: &[u8],
+        head: Option<Head>,
     ) -> Result<Option<ResponseSender<Resp>>, FrameError> {
-        let id = frame::reply_id(bytes).ok_or_else(Self::unrequested)?;
-        let caller = self.callers.remove(&id).map(|(caller, _)| caller);
+        let head = head.ok_or_else(Self::unrequested)?;
+        if head.is_arriving() {
+            let left = self.unconfirmed_bytes.checked_sub(CONFIRMED_BYTES_MIN);
+            self.unconfirmed_bytes = left.ok_or_else(Self::unrequested)?;
+            return Ok(None);
+        }
+        let caller = self.callers.remove(&head.id).map(|(caller, _)| caller);
         if caller.is_none() {
             self.late = self.late.checked_sub(1).ok_or_else(Self::unrequested)?;
             self.late_bytes_max = if self.late == 0 { 0 } else { self.late_bytes_max };

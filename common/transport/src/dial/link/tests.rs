@@ -9,6 +9,8 @@ use super::*;
 use crate::dial::stub::{unwrap_error, within};
 use crate::listen::accept::Listener;
 use crate::listen::serve::serve_channel;
+use crate::wire::frame::IN_FLIGHT_MAX;
+use crate::wire::{Call, Reply};
 use quorate_protocol::ids::ClusterId;
 
 #[tokio::test]
@@ -118,7 +120,7 @@ async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
         }
     });
     let body = Bytes::from(vec![7; CHUNKS * CHUNK_BYTES]);
-    let download = tokio::spawn(link.download(Bytes::new(), TIMEOUT));
+    let download = tokio::spawn(link.transfer(Bytes::new(), TIMEOUT));
     let mut acceptor = listener.accept().await.unwrap().into_connection::<Bytes, Bytes>();
     acceptor.next().await.unwrap().unwrap();
     acceptor.send(Reply::Done { id: 0, body: body.clone() }).await.unwrap();
@@ -142,4 +144,51 @@ async fn an_opened_link_connects_before_its_first_call() {
         responder.send(RegistryResponse::Nodes(Directory::default()));
     }));
     RegistryClient::from(link).nodes(within(timeout)).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_upload_and_the_call_behind_it_outlast_their_timeout_while_the_peer_confirms_bytes() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const CHUNK_BYTES: usize = 8 << 10;
+
+    let cluster = KnownCluster::new(ClusterId(1));
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+    let target = listener.local_address().unwrap();
+    let slow = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let link =
+        Link::<Bytes, Bytes>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
+    tokio::spawn(async move {
+        let (mut from_link, mut to_link) = slow.accept().await.unwrap().0.into_split();
+        let (mut from, mut to) = tokio::net::TcpStream::connect(target).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from, &mut to_link).await });
+        let mut chunk = [0; CHUNK_BYTES];
+        while let Ok(read @ 1..) = from_link.read(&mut chunk).await {
+            to.write_all(&chunk[..read]).await.unwrap();
+            sleep(TIMEOUT / 20).await;
+        }
+    });
+    tokio::spawn(async move {
+        let connection = listener.accept().await.unwrap().into_connection();
+        crate::serve_channel(connection, |_: Bytes, responder| responder.send(Bytes::new())).await
+    });
+    let upload = link.transfer(Bytes::from(vec![7; 30 * CHUNK_BYTES]), TIMEOUT);
+    let both = tokio::join!(biased; upload, link.transfer(Bytes::new(), TIMEOUT));
+    assert_eq!(both, (Ok(Bytes::new()), Ok(Bytes::new())));
+    assert!(link.take_progress() && !link.take_progress());
+}
+
+#[tokio::test]
+async fn a_peer_cannot_confirm_more_bytes_than_were_sent() {
+    let cluster = KnownCluster::new(ClusterId(1));
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+    let address = listener.local_address().unwrap().to_string();
+    let link = Link::<Bytes, Bytes>::new(address, Service::Kv, cluster);
+    let call = tokio::spawn(link.transfer(Bytes::new(), TIMEOUT_MAX));
+    let mut acceptor = listener.accept().await.unwrap().into_connection::<Bytes, Bytes>();
+    acceptor.next().await.unwrap().unwrap();
+    acceptor.send(Reply::Arriving { id: 0 }).await.unwrap();
+    assert!(matches!(call.await.unwrap(), Err(CallError::Lost { .. })));
 }

@@ -26,7 +26,9 @@ pub fn run(SinkCommand::Postgres(args): &SinkCommand) -> Result<Code, Failure> {
     let cluster = ClusterTarget::with_login(&args.connect)?;
     let (sink, signals) = process.enter(|| {
         let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-        Ok::<_, Failure>((Sink::new(cluster.client_of(&cluster.addresses)?, config), signals))
+        let client = cluster.client_of(&cluster.addresses)?;
+        client.connection().links().wait_for_transfers();
+        Ok::<_, Failure>((Sink::new(client, config), signals))
     })?;
     if let Some(address) = &args.http {
         serve_metrics(&process, address, &sink)?;

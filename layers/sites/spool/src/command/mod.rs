@@ -85,6 +85,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
     let shared = SpoolState::new(args.dir.clone(), queue);
     let client = cluster.client_of(&cluster.addresses)?;
+    client.connection().links().wait_for_transfers();
     let publisher = Publisher::new(shared.clone(), identity, position_key.into(), client, &args);
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
     let run = SpoolRun {
