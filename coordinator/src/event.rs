@@ -44,8 +44,8 @@ pub enum Event {
     Pulled { from: NodeId, epoch: Epoch, answer: Option<Pulled> },
     /// The snapshot transfer to the local replica has completed or was abandoned.
     Copied { done: bool },
-    /// A node has fetched another page of this node's snapshot.
-    CopiesFromUs { node: NodeId },
+    /// More bytes of a long append, pull or snapshot have crossed the link to this node.
+    Transferring { node: NodeId },
     /// The local state has applied more entries.
     Applied {
         through: EntryId,

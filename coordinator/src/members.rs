@@ -27,7 +27,7 @@ pub const READMIT_AFTER: Millis = Millis(250);
 /// The maximum delay before an evicted node can become a member again.
 pub const READMIT_AFTER_MAX: Millis = Millis(30_000);
 /// A node's eviction count is reset after it has been a member for this long.
-pub const EVICTIONS_FORGOTTEN_AFTER: Millis = Millis(600_000);
+pub const EVICTIONS_FORGOTTEN_AFTER: Millis = Millis(30_000);
 /// The time that the coordinator waits for the response to a proposal before it proposes again.
 pub const PROPOSAL_RETRY_INTERVAL: Millis = Millis(1_000);
 
@@ -158,14 +158,14 @@ impl Core {
         let copies = Copies::new(nodes, &self.settings);
         let sound = members.filter(|node| !silent.contains(node) && !self.has_lost_data(node));
         let staying = sound.filter(|node| node == self.me || !nodes.is_removed(node));
-        // The delay after an eviction protects the cluster from a flapping node. Skip the delay if the cluster has no
-        // spare machine.
+        // The delay after an eviction protects the cluster from a flapping node. Skip the delay if the live members cannot
+        // commit without that node.
         let live = staying.filter(|node| self.is_alive(node, now));
-        let has_spare = live.len() > copies.size(members) / 2 + 1;
+        let can_commit = live.len() >= members.write_quorum();
         let has_waited =
             |node| self.membership.history.get(&node).is_none_or(|it| now >= it.not_before);
         let others = nodes.keys().copied().filter(|node| !members.contains(*node));
-        let may_join = |node| has_waited(node) || !has_spare;
+        let may_join = |node| has_waited(node) || !can_commit;
         let ready: Members =
             others.filter(|node| self.is_ready(*node, now) && may_join(*node)).collect();
         let view_of = |kept: &Members| {

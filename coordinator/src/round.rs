@@ -83,6 +83,8 @@ pub(super) struct Rounds {
     damaged: BTreeMap<NodeId, Moment>,
     /// The refusal of the last decided round, if states differed in it and none had a majority.
     disagreement: Option<Refused>,
+    /// Whether a round has been confirmed since this node became the coordinator. Until then, its state may be a corrupt one.
+    has_agreed: bool,
 }
 
 impl Rounds {
@@ -167,16 +169,17 @@ impl Rounds {
     pub(super) fn requeue(&mut self) {
         self.confirmed.clear();
         self.damaged.clear();
-        self.disagreement = None;
         self.unfinished_since = None;
         for round in std::mem::take(&mut self.running) {
             self.waiting.extend(round.waiting);
         }
     }
 
-    /// Refuses every request.
+    /// Refuses every request, because this node is no longer the coordinator.
     pub(super) fn refuse_all(&mut self, refused: &Refused, effects: &mut Vec<Effect>) {
         self.requeue();
+        self.disagreement = None;
+        self.has_agreed = false;
         effects.extend(self.waiting.drain(..).map(|waiting| refuse(&waiting, refused.clone())));
     }
 }
@@ -410,6 +413,7 @@ impl Core {
                         soundness = Err(damaged);
                     }
                     rounds.disagreement = None;
+                    rounds.has_agreed = true;
                     rounds.confirmed.push_back((round.number, round.ours));
                     for (node, holds) in
                         round.answers.iter().filter(|(_, it)| it.differs(round.ours))
@@ -448,18 +452,24 @@ impl Core {
         }
     }
 
-    /// Answers the keepalives that arrived before an append which a majority has acknowledged.
+    /// Answers the keepalives that arrived before an append which a majority has acknowledged. Like rounds, one step answers
+    /// only so many.
     pub(super) fn confirm_keepalives(&mut self, step: &mut StepContext<'_>) {
         let Self { rounds, streams, view, leases, .. } = self;
         let Some(store) = step.replica.store.filter(|store| !store.is_damaged()) else { return };
         let is_disputed = |round: &Round| round.answers.values().any(|it| it.differs(round.ours));
-        if rounds.disagreement.is_some() || rounds.running.iter().any(is_disputed) {
+        if !rounds.has_agreed
+            || rounds.disagreement.is_some()
+            || rounds.running.iter().any(is_disputed)
+        {
             // The local state may be the corrupt one, so only a round can confirm a keepalive.
             return;
         }
         let followed = streams.followed_by_quorum(&view.members);
+        let mut left = ROUND_QUERIES_MAX * ROUNDS_IN_FLIGHT_MAX;
         rounds.retain(|waiting| match &waiting.query {
-            Query::KeepAlive(request) if waiting.next_append <= followed => {
+            Query::KeepAlive(request) if waiting.next_append <= followed && left > 0 => {
+                left -= 1;
                 let reply = keep_alive(step.now, request, leases, store);
                 step.effects.push(Effect::Reply { call: waiting.call, reply });
                 false

@@ -160,6 +160,14 @@ impl Stream {
         }
     }
 
+    /// Records that more bytes have reached the receiver, so that it is slow but not stuck. A receiver that copies the state
+    /// cannot acknowledge anything meanwhile, and is better evicted.
+    pub(super) fn progressed(&mut self, now: Moment) {
+        if !matches!(self.mode, StreamMode::Copying { .. }) {
+            self.waiting_since = self.waiting_since.map(|_| now);
+        }
+    }
+
     /// Records that an append of any kind was sent.
     pub(super) fn sent(&mut self, now: Moment) {
         self.in_flight += 1;

@@ -23,7 +23,6 @@ use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest};
 use quorate_protocol::rpc::replica::{Append, Prepare, Prepared, Pull, Pulled, TransferOrder};
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::{Members, View};
-use quorate_store::Store;
 
 use super::effect::Effect;
 use super::leases::Leases;
@@ -36,8 +35,8 @@ use super::{Core, StepContext};
 pub const PULL_BYTES_MAX: u32 = 4 << 20;
 /// The delay before an unanswered step is retried.
 pub const RETRY_INTERVAL: Millis = Millis(100);
-/// The delay before an unanswered pull is retried. The response to a pull may be large.
-pub const PULL_RETRY_INTERVAL: Millis = Millis(1_000);
+/// The delay before a pull that makes no progress is retried.
+pub const PULL_RETRY_INTERVAL: Millis = Millis(2_000);
 
 /// The phase of a coordinator.
 #[derive(Clone, Copy, Debug, Default)]
@@ -209,6 +208,15 @@ impl Core {
         }
     }
 
+    /// Records that the response to a pull is arriving from `node`, so that it is not requested again.
+    pub(super) fn pull_progresses(&mut self, step: &mut StepContext<'_>, node: NodeId) {
+        if matches!(self.phase, Phase::Pulling { source, saving: None, copying: false, .. } if source == node)
+        {
+            self.retry_at = Some(step.now + PULL_RETRY_INTERVAL);
+            self.report_progress(step);
+        }
+    }
+
     /// Continues after the local log has stored some of the missing entries: pulls the remaining ones, or opens the
     /// epoch.
     pub(super) fn continue_pull(&mut self, step: &mut StepContext<'_>) {
@@ -357,9 +365,8 @@ impl Core {
         if has_applied_all(self, step) {
             self.phase = Phase::Serving;
             self.progress_at = step.now;
-            let store = step.replica.store;
-            for (lease, ..) in store.into_iter().flat_map(Store::leases) {
-                self.leases.learn(step.now, lease, store);
+            if let Some(store) = step.replica.store {
+                self.leases.learn_all(step.now, store);
             }
             self.report_live(step);
             step.effects.push(Effect::Serving { epoch: self.view.epoch, barrier: self.barrier });
@@ -394,10 +401,12 @@ impl Core {
         }
     }
 
-    /// Periodically reports progress to the server while the barrier waits for members that are catching up or have a
-    /// full log.
+    /// Periodically reports progress to the server while the takeover waits for members that are catching up or have a
+    /// full log. A `prepare` can wait too, behind the appends on a slow link.
     pub(super) fn barrier_progresses(&mut self, step: &mut StepContext<'_>) {
-        if matches!(self.phase, Phase::Opening) && step.now >= self.progress_at + RETRY_INTERVAL {
+        if matches!(self.phase, Phase::Preparing | Phase::Opening)
+            && step.now >= self.progress_at + RETRY_INTERVAL
+        {
             self.progress_at = step.now;
             self.report_progress(step);
         }

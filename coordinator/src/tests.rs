@@ -19,7 +19,7 @@
 //! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=] [epoch=]   `epoch`, here and elsewhere: the call was made in
 //!                                 this earlier epoch
 //! copied [VERSION]                our own snapshot transfer ended; without an entry id it failed
-//! copies NODE                     a node fetches another page of our state
+//! copies NODE                     more bytes of a snapshot, an append or a pull have crossed the link to a node
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
 //! lags                            stops our own state from applying entries automatically
 //! notices                         lets the coordinator send commit notices before the next tick
@@ -358,7 +358,12 @@ impl Runner {
                 (Asked::Resign { resignation }, Answer::Resign(Err(refusal)))
             }
             "checked-in" => {
-                let known = Announcement { active: None, newest, nodes: Directory::default() };
+                let known = Announcement {
+                    active: None,
+                    newest,
+                    nodes: Directory::default(),
+                    drained: None,
+                };
                 (Asked::CheckIn { node: coordinator }, Answer::CheckIn(Ok(known)))
             }
             "proposed" => {
@@ -504,7 +509,7 @@ impl Runner {
                 let leaving = !args.flag("back");
                 output = self.step(Event::Leaving { node, leaving });
             }
-            "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
+            "copies" => output = self.step(Event::Transferring { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
             "activated" | "proposed" | "resigned" | "checked-in" | "live" => {
                 output = self.server_answers(name, args)?;

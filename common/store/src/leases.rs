@@ -52,6 +52,8 @@ pub(crate) struct Leases {
     owned: BTreeMap<Name, Owned>,
     by_key: BTreeSet<(Key, LeaseId)>,
     by_deadline: BTreeSet<(LeaseTime, LeaseId)>,
+    /// The leases that are not TTLs.
+    renewable: BTreeSet<LeaseId>,
     /// The TTLs that have lost their key during the current entry. A failing transaction gives the key back.
     left: Vec<LeaseId>,
     /// The monotonic time at which the clock of the deadlines was zero, once the process has reported the time.
@@ -130,6 +132,7 @@ impl Leases {
         }
         self.by_key.extend(lease.key.clone().map(|key| (key, id)));
         self.by_deadline.extend(lease.deadline.map(|deadline| (deadline, id)));
+        self.renewable.extend((!lease.is_ttl()).then_some(id));
         self.bytes += lease.bytes();
         self.all.insert(id, lease);
     }
@@ -165,6 +168,8 @@ impl Leases {
         self.bytes -= lease.bytes();
         if let Some(deadline) = lease.deadline {
             self.by_deadline.remove(&(deadline, id));
+        } else {
+            self.renewable.remove(&id);
         }
         if let Some(key) = &lease.key {
             self.by_key.remove(&(key.clone(), id));
@@ -242,10 +247,23 @@ impl Store {
         Some(Moment(deadline.0.saturating_add(self.leases.started_at?.0)))
     }
 
-    /// Returns the TTLs that end at or after `from`, earliest first, each with the monotonic time of its end.
-    pub fn ttls_from(&self, from: Moment) -> impl Iterator<Item = (Moment, LeaseId)> {
+    /// Returns the leases that are not TTLs, starting at `first`.
+    pub fn renewable_leases(&self, first: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
+        self.leases.renewable.range(first..).map(|id| (*id, &self.leases.all[id]))
+    }
+
+    /// Returns all TTLs, earliest first, each with the monotonic time of its end.
+    pub fn ttls(&self) -> impl Iterator<Item = (Moment, LeaseId)> {
+        self.ttls_from((Moment(0), LeaseId::NONE))
+    }
+
+    /// Like [`ttls`](Self::ttls), but starts at this position.
+    pub fn ttls_from(
+        &self,
+        (from, id): (Moment, LeaseId),
+    ) -> impl Iterator<Item = (Moment, LeaseId)> {
         self.leases.started_at.into_iter().flat_map(move |start| {
-            let first = (LeaseTime(from.0.saturating_sub(start.0)), LeaseId::NONE);
+            let first = (LeaseTime(from.0.saturating_sub(start.0)), id);
             let later = self.leases.by_deadline.range(first..);
             later.map(move |(deadline, id)| (Moment(deadline.0.saturating_add(start.0)), *id))
         })

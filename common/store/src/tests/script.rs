@@ -382,7 +382,7 @@ impl Runner {
             }
             "ttls" => {
                 let mut output = String::new();
-                for (at, id) in self.store.ttls_from(Moment(0)) {
+                for (at, id) in self.store.ttls() {
                     let key =
                         self.store.lease(id).and_then(|it| it.key.as_ref()).ok_or("no key")?;
                     writeln!(output, "{key} has {id} until {at}")?;
