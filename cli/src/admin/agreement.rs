@@ -261,10 +261,12 @@ fn status_doctor_the_dashboard_and_readyz_agree_on_every_finding() {
             }
         }
 
-        // A machine is unready for exactly the findings that its own process makes with that severity.
+        // A machine is unready for exactly the findings that its own process makes with that severity. A drained one
+        // is unready too, but that is planned, and no problem of the cluster.
         let readyz = verdict(&own, fails_readiness).err().unwrap_or_default();
         let is_own = own.iter().any(|it| it.is(kind));
-        assert_eq!(readyz.contains(&tag), is_own && severity >= Severity::Unready, "{code}");
+        let is_unready = severity >= Severity::Unready || code == kinds::MACHINE_DRAINED.code;
+        assert_eq!(readyz.contains(&tag), is_own && is_unready, "{code}");
     }
 }
 

@@ -305,6 +305,12 @@ impl Settings {
     }
 
     /// Checks the constraints between settings after a change to `row`.
+    /// Returns the time after which a process that answers no call is suspected, whatever it sends.
+    #[must_use]
+    pub fn unreachable_after(&self) -> Millis {
+        self.suspect_after_ms.times(4)
+    }
+
     fn check(&self, row: &Row) -> Result<(), String> {
         Patterns::compile(self)?;
         let Self { heartbeat_ms, suspect_after_ms, log_tail_bytes, log_bytes_max, .. } = self;

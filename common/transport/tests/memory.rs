@@ -199,7 +199,10 @@ fn registries() {
 fn nodes() {
     check_numbered("members", true, |n| {
         let view = View { members: members(n), ..View::default() };
-        request(HeartbeatRequest::Beat { beat: Beat { view, ..Beat::default() } })
+        request(HeartbeatRequest::Beat {
+            beat: Beat { view, ..Beat::default() },
+            padding: Bytes::new(),
+        })
     });
     check("holders", |n| {
         let refused = Refused::NoMajority { holders: vec![(NodeId(1), None); n] };

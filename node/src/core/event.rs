@@ -15,6 +15,13 @@ use quorate_protocol::view::View;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
+/// The way in which a heartbeat arrived. Only an answer shows that its sender can be called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Arrival {
+    Call,
+    Answer,
+}
+
 /// An input to the node's core.
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -58,8 +65,8 @@ pub enum Event {
     /// A snapshot as of this entry is on disk. `None` means that the transfer was abandoned, and the coordinator will order
     /// another.
     Copied(Option<EntryId>),
-    /// Another node's heartbeat arrived, in a call or in a response.
-    Heard(Box<Beat>),
+    /// Another node's heartbeat arrived.
+    Heard(Box<Beat>, Arrival),
     /// A node's address refuses connections.
     RefusedBy(NodeId),
     /// The settings changed.

@@ -1,4 +1,6 @@
 //! Failure detection: decides which nodes are silent, which of them to report, and whom to vote for as coordinator.
+//!
+//! Alive means reachable. A node that keeps calling but answers no call is suspected too, although later than a silent one.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +15,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Members, View};
 
 use super::effect::Effect;
+use super::event::Arrival;
 
 /// The shortest time between two reports of the same node.
 pub const REPORT_INTERVAL_MIN: Millis = Millis(100);
@@ -24,6 +27,8 @@ struct WatchedNode {
     heard_at: Moment,
     /// The node's address has refused a connection since `heard_at`.
     refused: bool,
+    /// The time for which the node has called since it last answered.
+    unanswered_for: Millis,
     /// The node's last heartbeat, or an empty one before the first arrives.
     beat: Beat,
     reported_at: Option<Moment>,
@@ -42,14 +47,32 @@ impl FailureDetector {
         for node in nodes.keys().filter(|node| Some(**node) != me) {
             self.peers.entry(*node).or_insert_with(|| {
                 let beat = Beat { state_bytes_max: u64::MAX, ..Beat::default() };
-                WatchedNode { heard_at: now, refused: false, beat, reported_at: None }
+                WatchedNode {
+                    heard_at: now,
+                    refused: false,
+                    unanswered_for: Millis(0),
+                    beat,
+                    reported_at: None,
+                }
             });
         }
     }
 
     /// Records a heartbeat. Returns whether the node's `leaving` flag has changed.
-    pub(super) fn heard(&mut self, now: Moment, beat: &Beat) -> bool {
+    pub(super) fn heard(
+        &mut self,
+        now: Moment,
+        beat: &Beat,
+        arrival: Arrival,
+        settings: &Settings,
+    ) -> bool {
         let Some(peer) = self.peers.get_mut(&beat.node) else { return false };
+        // Silence does not count, so that a node that returns has time to answer.
+        let passed = now.since(peer.heard_at).min(settings.suspect_after_ms);
+        peer.unanswered_for = match arrival {
+            Arrival::Call => Millis(peer.unanswered_for.0 + passed.0),
+            Arrival::Answer => Millis(0),
+        };
         peer.heard_at = now;
         peer.refused = false;
         std::mem::replace(&mut peer.beat, beat.clone()).leaving != beat.leaving
@@ -70,15 +93,17 @@ impl FailureDetector {
             if members.contains(*node) && !before.contains(*node) {
                 peer.heard_at = now;
                 peer.refused = false;
+                peer.unanswered_for = Millis(0);
             }
         }
     }
 
     /// Whether a node is suspected.
     pub(crate) fn suspects(&self, now: Moment, node: NodeId, settings: &Settings) -> bool {
-        self.peers
-            .get(&node)
-            .is_some_and(|peer| peer.refused || now > peer.heard_at + settings.suspect_after_ms)
+        self.peers.get(&node).is_some_and(|peer| {
+            let is_silent = now > peer.heard_at + settings.suspect_after_ms;
+            peer.refused || is_silent || peer.unanswered_for > settings.unreachable_after()
+        })
     }
 
     /// Whether a node is alive and has not announced a stop.

@@ -29,7 +29,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 
 use effect::Effect;
-use event::Event;
+use event::{Arrival, Event};
 use failure_detector::FailureDetector;
 use freshness::Freshness;
 use replica::{Recovered, Replica};
@@ -39,6 +39,9 @@ pub const SETTINGS_INTERVAL_MIN: Millis = Millis(1_000);
 
 /// After this long without an append, a node asks the server what it has missed.
 pub const CHECK_IN_AFTER: Millis = Millis(2_000);
+
+/// A drained node that is not restarted becomes ready again after this long.
+const DRAINED_FOR: Millis = Millis(600_000);
 
 /// The identity of a node, before and after its first registration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,6 +73,7 @@ pub struct Core {
     view: View,
     registered: bool,
     stopping: bool,
+    drained_until: Moment,
     settings_asked_at: Moment,
     /// The time of the last append from a coordinator, or of the last check-in with the server, whichever is later.
     wanted_at: Moment,
@@ -109,7 +113,11 @@ impl Core {
                 effects.push(Effect::ReplyToServer(call, answer));
             }
             Event::Announce(announcement) => {
-                let Announcement { active, nodes, .. } = *announcement;
+                let Announcement { active, nodes, drained, .. } = *announcement;
+                if drained.is_some() {
+                    self.drained_until =
+                        if drained == self.node() { now + DRAINED_FOR } else { now };
+                }
                 // Each announcement has a connection of its own, so an older one may arrive last.
                 let is_old = active.as_ref().is_some_and(|view| view.epoch < self.view.epoch);
                 if !is_old {
@@ -126,7 +134,7 @@ impl Core {
             Event::Damaged => self.replica.damaged(effects),
             Event::LogDropped(base) => self.replica.log_dropped(base),
             Event::Copied(outcome) => self.replica.copied(outcome, effects),
-            Event::Heard(beat) => self.heard(now, *beat, effects),
+            Event::Heard(beat, arrival) => self.heard(now, *beat, arrival, effects),
             Event::RefusedBy(node) => {
                 self.detector.refused(node);
                 self.report(now, effects);
@@ -150,6 +158,18 @@ impl Core {
         let since_complete = now.since(self.freshness.complete_at?);
         let since_majority = self.detector.since_majority(now, self.node()?, &self.view.members)?;
         Some(since_complete.max(since_majority))
+    }
+
+    /// Returns whether this node has heard from no majority of the members for longer than `time`.
+    pub(crate) fn lacks_majority(&self, now: Moment, time: Millis) -> bool {
+        let me = self.node().filter(|_| self.view().is_some());
+        me.and_then(|me| self.detector.since_majority(now, me, &self.view.members))
+            .is_some_and(|ago| ago > time)
+    }
+
+    /// Whether an operator has announced that this node will be stopped.
+    pub(crate) fn is_drained(&self, now: Moment) -> bool {
+        now < self.drained_until
     }
 
     /// Returns a check-in request for the server if no append has arrived for a while. The response reveals whether
@@ -305,7 +325,7 @@ impl Core {
     }
 
     /// Handles another node's heartbeat.
-    fn heard(&mut self, now: Moment, beat: Beat, effects: &mut Vec<Effect>) {
+    fn heard(&mut self, now: Moment, beat: Beat, arrival: Arrival, effects: &mut Vec<Effect>) {
         if Some(beat.node) == self.node() {
             return;
         }
@@ -329,7 +349,7 @@ impl Core {
             self.unannounced = self.unannounced.with(beat.node);
             self.set_nodes(now, nodes, effects);
         }
-        if self.detector.heard(now, &beat) {
+        if self.detector.heard(now, &beat, arrival, &self.settings) {
             effects.push(Effect::Leaving { node: beat.node, leaving: beat.leaving });
         }
         if beat.settings > self.settings.version

@@ -18,7 +18,8 @@
 //! copy-from CALL e3/n1 source=n3 [differs=]
 //! copied VERSION | failed
 //! persisted [STEP], applied [VERSION], checkpoint VERSION, dropped VERSION, damaged
-//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=]
+//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=] [call=]
+//!                                 `call`: it arrives in a call, and not in an answer
 //!     [limit=]                    `limit`: the sender's `state_bytes_max`
 //! refused NODE
 //! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [cluster=]
@@ -54,7 +55,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::View;
 
 use super::effect::Effect;
-use super::event::{CallId, Event, Ticket};
+use super::event::{Arrival, CallId, Event, Ticket};
 use super::replica::Recovered;
 use super::{Core, NodeIdentity};
 use crate::log::epoch_index::EpochIndex;
@@ -161,18 +162,22 @@ impl Runner {
     fn beat(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let node: NodeId = args.take()?;
         let view = args.key_as("view", one_view)?.unwrap_or_default();
-        Ok(Event::Heard(Box::new(Beat {
-            node,
-            disk_id: DiskId(args.key("disk")?.unwrap_or(u128::from(node.0))),
-            address: args.text("address").map_or(format!("host{}", node.0), str::to_owned),
-            promised: view.promise(),
-            view,
-            position: args.key("position")?.unwrap_or_default(),
-            leaving: args.flag("leaving"),
-            settings: args.key("settings")?.unwrap_or_default(),
-            state_bytes_max: args.key("limit")?.unwrap_or(u64::MAX),
-            lost_server: args.flag("lost"),
-        })))
+        let arrival = if args.flag("call") { Arrival::Call } else { Arrival::Answer };
+        Ok(Event::Heard(
+            Box::new(Beat {
+                node,
+                disk_id: DiskId(args.key("disk")?.unwrap_or(u128::from(node.0))),
+                address: args.text("address").map_or(format!("host{}", node.0), str::to_owned),
+                promised: view.promise(),
+                view,
+                position: args.key("position")?.unwrap_or_default(),
+                leaving: args.flag("leaving"),
+                settings: args.key("settings")?.unwrap_or_default(),
+                state_bytes_max: args.key("limit")?.unwrap_or(u64::MAX),
+                lost_server: args.flag("lost"),
+            }),
+            arrival,
+        ))
     }
 
     fn appoint(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
@@ -239,6 +244,7 @@ impl Runner {
                     newest: view.promise(),
                     nodes: nodes.unwrap_or_else(|| self.core.nodes().clone()),
                     active: Some(view),
+                    drained: None,
                 }))
             }
             "activated" => Event::Activated(self.view(args)?),

@@ -18,7 +18,8 @@ use crate::log::{PurgeProgress, Retention};
 
 /// The minimum amount of log that triggers a checkpoint.
 const LOG_BYTES_MIN: u64 = 64 << 20;
-/// The interval between checkpoints while keys have a TTL. A restart forgets the time that has passed since the last one.
+/// The interval between checkpoints while keys have a TTL. A restart forgets the time that has passed since the last one, so
+/// a planned stop writes one too.
 const TTL_INTERVAL: Millis = Millis(15 * 60_000);
 /// The interval between checks of whether the log can be shortened.
 const CHECK_INTERVAL: Millis = Millis(500);
@@ -83,7 +84,12 @@ impl Driver {
         self.checkpoints.saving.is_some_and(is_held) && self.history_overflows()
     }
 
-    fn save_if_due(&mut self) {
+    pub(super) fn is_saving_ttls(&self) -> bool {
+        self.checkpoints.saving.is_some()
+            && self.store.as_ref().is_some_and(|it| it.ttls().next().is_some())
+    }
+
+    pub(super) fn save_if_due(&mut self) {
         let Some(store) = &mut self.store else { return };
         let applied = store.applied();
         let log_bytes_max = self.node.settings().log_bytes_max;
@@ -96,8 +102,10 @@ impl Driver {
         let durable = self.node.replica().durable_applied();
         let ends_purge = matches!(self.checkpoints.purge, Some(PurgeProgress::NeedsCheckpoint(needed))
             if durable.index < needed && needed <= applied.index);
-        let has_ttls = store.ttls_from(Moment(0)).next().is_some();
-        let saves_ttls = has_ttls && self.now >= self.checkpoints.begun_at + TTL_INTERVAL;
+        let has_ttls = store.ttls().next().is_some();
+        let begun_at = self.checkpoints.begun_at;
+        let stops = self.stopping.is_some_and(|(since, _)| since > begun_at);
+        let saves_ttls = has_ttls && (stops || self.now >= begun_at + TTL_INTERVAL);
         let is_due =
             ends_purge || self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
         let is_due = (is_due && applied > durable) || (saves_ttls && applied >= durable);

@@ -58,6 +58,10 @@ pub enum Input {
     Request { call: CallId, request: Request, deadline: Moment },
     /// A call that this node made has completed or failed.
     Answered { then: CallPurpose, answer: Option<Response> },
+    /// More bytes of this node's slow calls to a node, or of their responses, have arrived.
+    Transferring(NodeId),
+    /// More bytes of a slow page of a snapshot have arrived.
+    PageArriving,
     /// The server responded to this request, or the call failed.
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
     /// The log was written or shortened.

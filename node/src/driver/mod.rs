@@ -216,6 +216,8 @@ impl Driver {
             }
             Input::Request { call, request, deadline } => self.request(call, request, deadline),
             Input::Answered { then, answer } => self.answered(then, answer),
+            Input::Transferring(node) => self.transferring(node),
+            Input::PageArriving => self.page_arriving(),
             Input::ServerAnswered(request, answer) => self.server_answered(request, answer),
             Input::LogChanged { persisted, dropped, bytes } => {
                 self.log_bytes = bytes;
@@ -372,6 +374,7 @@ impl Driver {
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Stop));
         self.run_cores(probe);
         self.stopping = Some((now, hands_over));
+        self.save_if_due();
     }
 
     /// Whether a planned stop is complete: nothing is left to hand over, or the handover has timed out. A coordinator
@@ -382,9 +385,12 @@ impl Driver {
         let settings = self.node.settings();
         // After two heartbeat intervals, the other nodes know that this node is stopping.
         let is_announced = now >= begun_at + settings.heartbeat_ms.times(2);
+        let is_late = now >= begun_at + settings.stop_timeout_ms;
+        if self.is_saving_ttls() && !is_late {
+            return false;
+        }
         let Some(epoch) = hands_over else { return is_announced };
         let taken_over = self.node.view().is_some_and(|view| view.epoch > epoch);
-        let is_late = now >= begun_at + settings.stop_timeout_ms;
         let has_handed_over = taken_over && is_announced;
         is_late || !self.node.can_hand_over(now) || has_handed_over
     }

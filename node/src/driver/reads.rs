@@ -24,6 +24,15 @@ impl Driver {
         self.is_too_old(self.node.staleness(self.now))
     }
 
+    /// Whether the node has been without a majority for longer than a failover takes.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.node.lacks_majority(
+            self.now,
+            self.node.settings().suspect_after_ms.times(BEHIND_AFTER_SUSPECTS),
+        )
+    }
+
     fn is_too_old(&self, age: Option<Millis>) -> bool {
         let age_max = self.node.settings().suspect_after_ms.times(BEHIND_AFTER_SUSPECTS);
         age.is_none_or(|age| age > age_max)

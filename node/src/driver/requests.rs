@@ -61,6 +61,10 @@ impl Driver {
                     .work
                     .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Reported(report)));
             }
+            ReplicaRequest::Receiving { node } => {
+                self.answer(call, Response::Replica(ReplicaResponse::Receiving(())));
+                return self.is_receiving(node);
+            }
             ReplicaRequest::Confirm { follower } => {
                 if let Some(refused) = self.displaced() {
                     return self
@@ -194,12 +198,7 @@ impl Driver {
             };
             return match who.name().filter(|_| !is_administrator) {
                 Some(user) => store.leases_of(user).take(LEASES_MAX).map(info).collect(),
-                None => store
-                    .leases()
-                    .filter(|(_, it)| !it.is_ttl())
-                    .take(LEASES_MAX)
-                    .map(info)
-                    .collect(),
+                None => store.renewable_leases(LeaseId::NONE).take(LEASES_MAX).map(info).collect(),
             };
         };
         let Some(found) = store.lease(lease) else { return Vec::new() };

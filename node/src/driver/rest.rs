@@ -34,7 +34,7 @@ impl Driver {
             false => node.staleness(until).is_some_and(|age| age <= settings.suspect_after_ms),
         };
         let ttl = self.store.as_ref().filter(|_| coordinator.is_serving());
-        let ttl = ttl.and_then(|store| Some(store.ttls_from(Moment(0)).next()?.0));
+        let ttl = ttl.and_then(|store| Some(store.ttls().next()?.0));
         let deadlines = [coordinator.next_expiry(), ttl, self.waiting.watches.next_deadline()];
         let mut deadlines = deadlines.into_iter().flatten();
         is_whole && is_current && !self.is_stopping() && deadlines.all(|at| at > until)

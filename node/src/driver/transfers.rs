@@ -10,7 +10,7 @@ use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, OpenTransfer, Page, TransferError, TransferOpened,
 };
-use quorate_protocol::rpc::replica::TransferOrder;
+use quorate_protocol::rpc::replica::{ReplicaRequest, TransferOrder};
 use quorate_protocol::rpc::source::Position;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Part, SnapshotId, Store};
@@ -37,6 +37,8 @@ struct OutgoingTransfer {
     node: NodeId,
     snapshot: SnapshotId,
     applied: EntryId,
+    /// The size of the store when the transfer began.
+    store_bytes: u64,
     used_at: Moment,
     /// When the last page has crossed even the slowest link.
     arrives_by: Moment,
@@ -49,6 +51,7 @@ struct OutgoingTransfer {
 struct IncomingTransfer {
     /// Incremented with each transfer. Replies for older numbers are ignored.
     number: u64,
+    source: NodeId,
     address: String,
     disk_id: DiskId,
     /// Zero until the source has opened the transfer.
@@ -185,6 +188,7 @@ impl Driver {
                 node: open.node,
                 snapshot,
                 applied: position.applied,
+                store_bytes: self.store.as_ref().map_or(0, Store::bytes) as u64,
                 used_at: self.now,
                 arrives_by: self.now,
                 last: None,
@@ -221,20 +225,38 @@ impl Driver {
         session.last = Some((page, made.clone()));
         // A page for the archive of this machine shows no progress of a member.
         if !session.node.is_observer() && Some(session.node) != self.node.node() {
-            let event = CoordinatorEvent::CopiesFromUs { node: session.node };
-            self.work.push_back(QueuedEvent::Coordinator(event));
+            let node = session.node;
+            self.transferring(node);
         }
         Ok(made)
+    }
+
+    pub(super) fn transferring(&mut self, node: NodeId) {
+        self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Transferring { node }));
+    }
+
+    /// Handles a receiver's word that a slow page is still arriving.
+    pub(super) fn is_receiving(&mut self, node: NodeId) {
+        for session in self.transfers.sessions.values_mut().filter(|it| it.node == node) {
+            session.used_at = self.now;
+        }
+        self.transferring(node);
     }
 
     /// Closes transfers whose receiver is gone, and forgets those that ended long ago.
     pub(super) fn expire_copies(&mut self) {
         let now = self.now;
-        // An open snapshot keeps history from being freed. A slow archive must not exhaust the memory that way.
-        let bytes = self.store.as_ref().map_or(0, Store::bytes) as u64;
-        let archive = self.node.node().filter(|_| bytes / 5 > self.state_room() / 4);
+        // An open snapshot keeps history from being freed. A slow receiver must not exhaust the memory that way. A store
+        // that was too large already must still be copied.
+        let room = self.state_room();
+        let full = self.store.as_ref().filter(|it| it.bytes() as u64 / 5 > room / 4);
+        let archive = self.node.node();
         let is_idle = |_: &u64, copy: &mut OutgoingTransfer| {
-            now >= copy.used_at + OUTGOING_IDLE_MAX || Some(copy.node) == archive
+            let holds_memory = |store: &Store| {
+                let has_grown = store.bytes() as u64 > copy.store_bytes.saturating_add(room / 4);
+                Some(copy.node) == archive || (has_grown && store.needs_history(copy.snapshot))
+            };
+            now >= copy.used_at + OUTGOING_IDLE_MAX || full.is_some_and(holds_memory)
         };
         let idle: Vec<_> = self.transfers.sessions.extract_if(.., is_idle).collect();
         for (_, copy) in idle {
@@ -263,7 +285,13 @@ impl Driver {
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
         let disk_id = known.disk_id;
-        let copying = IncomingTransfer { number, address, disk_id, ..IncomingTransfer::default() };
+        let copying = IncomingTransfer {
+            number,
+            source: order.source,
+            address,
+            disk_id,
+            ..IncomingTransfer::default()
+        };
         self.transfers.copying = Some(copying);
         let open = OpenTransfer { node: self.me() };
         self.ask_source(BulkRequest::Open { open }, CallPurpose::Copy(number));
@@ -274,6 +302,12 @@ impl Driver {
             let address = address.clone();
             let disk_id = *disk_id;
             self.out.push(Output::CallBulk { address, disk_id, request, then });
+        }
+    }
+
+    pub(super) fn page_arriving(&mut self) {
+        if let Some(source) = self.transfers.copying.as_ref().map(|it| it.source) {
+            self.call(source, ReplicaRequest::Receiving { node: self.me() }, CallPurpose::Nothing);
         }
     }
 

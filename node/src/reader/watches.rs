@@ -36,6 +36,8 @@ const KEEP_CHANGES: Millis = Millis(1_000);
 struct Watcher {
     who: Principal,
     watch: Watch,
+    /// The position that the caller knows. That of `watch` advances while it waits.
+    asked_after: WatchPosition,
     deadline: Moment,
     /// The revision at which the watch's permissions were last checked.
     checked_at: Option<Revision>,
@@ -156,7 +158,10 @@ impl Reader<'_> {
         let cost = |reader: &Self| reader.store.map_or(0, Store::cost);
         let cost_before = cost(self);
         let pays = who != Principal::Machine;
-        self.answer_or_wait(call, Watcher { who, watch, deadline, checked_at: None });
+        self.answer_or_wait(
+            call,
+            Watcher { who, asked_after: watch.after, watch, deadline, checked_at: None },
+        );
         if pays {
             self.waiting.shares.charge(&user, cost(self) - cost_before, self.now);
         }
@@ -240,8 +245,17 @@ impl Reader<'_> {
     pub(super) fn expire_watches(&mut self) {
         if self.waiting.watches.len() > 0 && self.is_behind {
             while let Some(&(_, call)) = self.waiting.watches.deadlines.first() {
-                self.waiting.watches.remove(call);
-                self.answer_watch(call, WatchReply::Refused(Refused::Behind));
+                let Watcher { watch, asked_after, .. } = self.waiting.watches.remove(call);
+                // Return a newer position first, because the caller's own may be compacted by now.
+                let reply = match self.store.filter(|_| watch.after > asked_after) {
+                    Some(store) => WatchReply::Changes {
+                        changes: Vec::new(),
+                        up_to: watch.after,
+                        access_changed: store.access_changed(),
+                    },
+                    None => WatchReply::Refused(Refused::Behind),
+                };
+                self.answer_watch(call, reply);
             }
         }
         let Some(store) = self.store else { return };

@@ -51,6 +51,14 @@ pub(super) trait Host {
     fn watchers(&self) -> usize;
     fn state_room(&self) -> u64;
 
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn is_drained(&self) -> bool {
+        false
+    }
+
     /// Returns why an observer's calls do not reach the coordinator.
     fn cannot_forward(&self) -> Option<String> {
         None
@@ -68,6 +76,14 @@ pub(super) trait Host {
 }
 
 impl Host for Driver {
+    fn is_cut_off(&self) -> bool {
+        Self::is_cut_off(self)
+    }
+
+    fn is_drained(&self) -> bool {
+        self.node().is_drained(self.now())
+    }
+
     fn displacement(&self) -> Option<Finding> {
         Driver::displacement(self)
     }
@@ -318,6 +334,9 @@ impl Clients {
             has_caught_up: host.caught_up_store().is_some(),
             disk_free_bytes: free_bytes(&self.data),
             log_write_us: meter.recent_log_write_us(),
+            tick_delay_us: meter.recent_tick_delay_us(),
+            round_trips: meter.best_round_trips(),
+            is_drained: host.is_drained(),
             member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),
             disagreement: host.disagreement(),

@@ -24,6 +24,11 @@ pub(super) struct Facts {
     pub(super) disk_free_bytes: Option<u64>,
     /// The 99th percentile of the recent log writes.
     pub(super) log_write_us: Option<u64>,
+    /// The 99th percentile of the delays of the core thread's recent ticks.
+    pub(super) tick_delay_us: Option<u64>,
+    /// The shortest recent round trip to each node.
+    pub(super) round_trips: Vec<(NodeId, Duration)>,
+    pub(super) is_drained: bool,
     /// For the coordinator, the shortest recent time in which each member acknowledged a batch.
     pub(super) member_times: Vec<(NodeId, Duration)>,
     /// The reason why an observer's calls do not reach the coordinator.
@@ -47,11 +52,14 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
         .disagreement
         .as_ref()
         .map(|why| kinds::STATES_DIFFER.found(format!("reads and writes fail, because {why}")));
-    let disk = [slow_disk(settings, facts), low_disk(status, settings, facts)];
+    // Without processor time, writes take long on any disk.
+    let slow = short_of_processor(settings, facts).or_else(|| slow_disk(settings, facts));
+    let drained = facts.is_drained.then(|| kinds::MACHINE_DRAINED.found("the machine was drained"));
+    let disk = [slow, low_disk(status, settings, facts)];
     [suspended.or_else(|| standing(status, facts)), displaced, differing, store(status)]
         .into_iter()
         .chain(disk)
-        .chain([slow_members(settings, facts)])
+        .chain([slow_members(settings, facts), slow_network(status, settings, facts), drained])
         .flatten()
         .collect()
 }
@@ -104,6 +112,35 @@ fn slow_disk(settings: &Settings, facts: &Facts) -> Option<Finding> {
     Some(kinds::DISK_SLOW.found(what))
 }
 
+fn short_of_processor(settings: &Settings, facts: &Facts) -> Option<Finding> {
+    let us = facts.tick_delay_us.filter(|us| us / 1_000 * 4 > settings.suspect_after_ms.0)?;
+    let is_disk_slower = facts.log_write_us.is_some_and(|write_us| write_us > 4 * us);
+    let what =
+        format!("the node lacks processor time: its timers are late by {} ms (p99)", us / 1_000);
+    (!is_disk_slower).then(|| kinds::PROCESSOR_SHORT.found(what))
+}
+
+fn slow_network(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Option<Finding> {
+    let is_long =
+        |(_, time): &&(NodeId, Duration)| *time * 4 > Duration::from(settings.suspect_after_ms) * 3;
+    let far = Vec::from_iter(facts.round_trips.iter().filter(is_long));
+    let &&(other, time) = far.iter().max_by_key(|(_, time)| *time)?;
+    // If all others are far away, this node is the distant one.
+    let me = status.node?;
+    let (distant, from) =
+        if far.len() == facts.round_trips.len() { (me, other) } else { (other, me) };
+    let ms = time.as_millis() as u64;
+    let enough = (3 * ms).div_ceil(1_000);
+    let remedy = format!(
+        "if the machines are that far apart, run `quorate settings set` with `resign_after {}s`, `activation_timeout {}s`, \
+         `voting_window {enough}s` and `suspect_after {enough}s`, in this order",
+        4 * enough,
+        3 * enough,
+    );
+    let what = format!("{distant} is far away: a round trip from {from} takes {ms} ms");
+    Some(kinds::NETWORK_SLOW.found(what).remedy(remedy))
+}
+
 fn slow_members(settings: &Settings, facts: &Facts) -> Option<Finding> {
     let slow =
         facts.member_times.iter().filter(|(_, took)| *took * 4 > settings.suspect_after_ms.into());
@@ -140,7 +177,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 16] = [
+        let table: [(Change, &str); 18] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));
@@ -167,6 +204,19 @@ mod tests {
             (|it, _| it.live_bytes = 801, "store_filling"),
             (|it, _| it.live_bytes = 1_001, "store_full"),
             (|_, facts| facts.log_write_us = Some(1_000_000), "disk_slow"),
+            (
+                |_, facts| {
+                    (facts.log_write_us, facts.tick_delay_us) = (Some(1_000_000), Some(500_000));
+                },
+                "processor_short",
+            ),
+            (
+                |it, facts| {
+                    (it.node, facts.round_trips) =
+                        (Some(NodeId(1)), vec![(NodeId(2), Duration::from_millis(600))]);
+                },
+                "network_slow",
+            ),
             (|_, facts| facts.disk_free_bytes = Some(1 << 30), "disk_low"),
         ];
         for (change, wanted) in table {

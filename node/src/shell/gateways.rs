@@ -16,13 +16,17 @@ pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
     }
     let has_caught_up = store.is_some();
     let is_current = has_caught_up && !host.is_behind();
+    let is_cut_off = !is_current && host.is_cut_off();
     let shard = store.and_then(Store::shard_id);
     let is_published = own.with_standing(|it| {
         let has_place =
             (it.node, it.view.as_ref(), &it.nodes) == (host.id(), host.view(), host.nodes());
         let has_state =
             (it.has_caught_up, it.is_current, it.shard) == (has_caught_up, is_current, shard);
-        has_place && has_state && it.settings.version == host.settings().version
+        has_place
+            && has_state
+            && it.is_cut_off == is_cut_off
+            && it.settings.version == host.settings().version
     });
     if !is_published {
         let view = host.view().cloned();
@@ -38,6 +42,7 @@ pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
             settings,
             has_caught_up,
             is_current,
+            is_cut_off,
             shard,
         });
     }

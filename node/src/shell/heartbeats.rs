@@ -5,6 +5,8 @@
 //! nodes on each tick. The one exception is a traced process, in which each heartbeat waits until its trace line is
 //! written. See `docs/guides/tracing.md`.
 //!
+//! Heartbeats go out at every interval, without waiting for answers, so a late answer counts too.
+//!
 //! A hung core must not appear alive. If the core has published nothing for `suspect_after`, this thread stops sending
 //! heartbeats, so that the other nodes continue without this one.
 
@@ -13,7 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, mem, thread};
 
+use bytes::Bytes;
 use dashmap::DashMap;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
@@ -27,16 +32,19 @@ use quorate_transport::{
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::sleep_until;
 
 use super::inbox::Inbox;
-use crate::core::event::Event;
+use crate::core::event::{Arrival, Event};
 use crate::driver::Input;
 
-/// The timeout of a call, in heartbeat intervals.
-const TIMEOUT_BEATS: u32 = 3;
-/// The shortest timeout of a call. A late answer still shows that the node is alive.
-const TIMEOUT_MIN: Duration = Duration::from_millis(200);
+/// The timeout of a call, as a multiple of `suspect_after`. A connection that is silent for this long is replaced.
+const TIMEOUT_SUSPECTS: u32 = 2;
+
+/// A heartbeat is padded to a full packet unless such a one was answered within [`PADDING_INTERVAL`]. A path that drops large
+/// packets then makes the node unreachable, as it is for real work.
+static PADDING: [u8; 1_500] = [0; 1_500];
+const PADDING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before reconnecting after a connection broke. If the peer is exiting, it has closed its port by then, so
 /// the reconnect is refused.
@@ -55,6 +63,23 @@ struct HeardBeat {
     beat: Beat,
     /// The arrival time, or `None` once the core thread has taken the heartbeat.
     came_at: Option<Instant>,
+    /// The round trip of the newest answer that the core thread has not taken.
+    round_trip: Option<Duration>,
+}
+
+/// The newest heartbeat of a node, for the core thread.
+pub(crate) struct NewBeat {
+    pub(crate) beat: Beat,
+    pub(crate) came_at: Instant,
+    /// Set if the node has answered a call since the previous heartbeat was taken.
+    pub(crate) round_trip: Option<Duration>,
+}
+
+impl NewBeat {
+    pub(crate) fn into_event(self) -> Event {
+        let arrival = if self.round_trip.is_some() { Arrival::Answer } else { Arrival::Call };
+        Event::Heard(Box::new(self.beat), arrival)
+    }
 }
 
 /// If more heartbeats than this are stored, the ones that the core thread has already taken are dropped.
@@ -129,20 +154,29 @@ impl SharedBeats {
         beat
     }
 
-    fn hear(&self, beat: Beat) {
-        let is_news = self.heard.get(&beat.node).is_none_or(|last| last.beat != beat);
-        self.heard.insert(beat.node, HeardBeat { beat, came_at: Some(Instant::now()) });
+    /// Records a heartbeat. `round_trip` is set for an answer.
+    fn hear(&self, beat: Beat, round_trip: Option<Duration>) {
+        let last = self.heard.get(&beat.node).map(|last| (last.beat != beat, last.round_trip));
+        let (is_news, earlier) = last.unwrap_or((true, None));
+        let round_trip = round_trip.or(earlier);
+        self.heard.insert(beat.node, HeardBeat { beat, came_at: Some(Instant::now()), round_trip });
         if is_news {
             self.news.notify_one();
         }
     }
 
-    /// Returns the heartbeats that arrived since the last call, oldest first, each with its arrival time.
-    pub(crate) fn take_heard(&self) -> Vec<(Instant, Beat)> {
+    /// Returns the heartbeats that arrived since the last call, oldest first.
+    pub(crate) fn take_heard(&self) -> Vec<NewBeat> {
         let heard = self.heard.iter_mut();
-        let new = heard.filter_map(|mut it| Some((it.came_at.take()?, it.beat.clone())));
+        let new = heard.filter_map(|mut it| {
+            Some(NewBeat {
+                came_at: it.came_at.take()?,
+                round_trip: it.round_trip.take(),
+                beat: it.beat.clone(),
+            })
+        });
         let mut new: Vec<_> = new.collect();
-        new.sort_by_key(|(came_at, _)| *came_at);
+        new.sort_by_key(|it| it.came_at);
         if self.heard.len() > HEARD_MAX {
             self.heard.retain(|_, it| it.came_at.is_some());
         }
@@ -215,8 +249,8 @@ pub(crate) async fn serve(beats: Arc<SharedBeats>, mut accepted: Accepted) {
     }
     let connection = accepted.into_connection::<HeartbeatRequest, HeartbeatResponse>();
     let inbox = |request, responder: Responder<_>| {
-        let HeartbeatRequest::Beat { beat } = request;
-        beats.hear(beat);
+        let HeartbeatRequest::Beat { beat, .. } = request;
+        beats.hear(beat, None);
         // If there is no heartbeat to respond with, drop the call.
         if let Some(beat) = beats.beat() {
             responder.send(HeartbeatResponse::Beat(beat));
@@ -234,49 +268,49 @@ async fn call(
     beats: Arc<SharedBeats>,
     inbox: Inbox,
 ) {
-    let mut answered = true;
-    let mut hurried = false;
+    let mut calls = FuturesUnordered::new();
+    let mut next_at = Instant::now();
+    let mut pads_from = next_at;
+    let mut is_hurried = false;
+    let mut may_hurry = false;
     loop {
-        let begun = Instant::now();
-        let time_of_day = SystemTime::UNIX_EPOCH.elapsed();
-        let Some(beat) = beats.beat() else {
-            // This node has not registered yet, or its core is hung. Check again soon, so that other nodes hear from it
-            // as soon as it has registered.
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        let call_timeout = (beats.own().interval * TIMEOUT_BEATS).max(TIMEOUT_MIN);
-        let request = HeartbeatRequest::Beat { beat };
-        let span = tracing::trace_span!(parent: None, "heartbeat", to = %node);
-        let outcome = timeout(call_timeout, link.call(request, call_timeout)).await;
-        drop(span);
-        match outcome {
-            Ok(Ok(HeartbeatResponse::Beat(theirs))) => {
-                answered = true;
-                beats.hear(theirs);
+        tokio::select! {
+            () = sleep_until(next_at.into()) => {
+                let now = Instant::now();
+                let Some(beat) = beats.beat() else {
+                    // This node has not registered yet, or its core is hung. Check again soon, so that other nodes hear from
+                    // it as soon as it has registered.
+                    next_at = now + RETRY_INTERVAL;
+                    continue;
+                };
+                let OwnBeat { interval, valid_for, .. } = *beats.own();
+                let is_padded = now >= pads_from;
+                let padding = Bytes::from_static(if is_padded { &PADDING } else { &[] });
+                let answer = link.transfer(HeartbeatRequest::Beat { beat, padding }, valid_for * TIMEOUT_SUSPECTS);
+                let span = tracing::trace_span!(parent: None, "heartbeat", to = %node);
+                calls.push(async move { (answer.await, now, is_padded, span) });
+                let time_of_day = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                next_at = now + until_next_beat(time_of_day, interval);
+                // Never hurry twice in a row. A node that disconnects after every response would cause a busy loop.
+                may_hurry = !mem::take(&mut is_hurried);
             }
-            Ok(Err(CallError::NotSent(ConnectError::NoListener { .. }))) => {
-                inbox.drive(Input::Heard(Event::RefusedBy(node)));
+            Some((outcome, sent_at, is_padded, _)) = calls.next() => match outcome {
+                Ok(HeartbeatResponse::Beat(theirs)) => {
+                    if is_padded {
+                        pads_from = Instant::now() + PADDING_INTERVAL;
+                    }
+                    beats.hear(theirs, Some(sent_at.elapsed()));
+                }
+                Err(CallError::NotSent(ConnectError::NoListener { .. })) => {
+                    inbox.drive(Input::Heard(Event::RefusedBy(node)));
+                }
+                Err(_) => {}
+            },
+            // Call again promptly, to see whether the address refuses a new connection.
+            () = link.broken(), if may_hurry && !is_hurried => {
+                is_hurried = true;
+                next_at = Instant::now() + RETRY_INTERVAL;
             }
-            // The connection broke. Retry promptly, to see whether the address refuses a new connection.
-            Ok(Err(CallError::Lost { .. })) if answered => {
-                answered = false;
-                tokio::time::sleep(RETRY_INTERVAL).await;
-                continue;
-            }
-            Ok(Err(_)) | Err(_) => {}
-        }
-        let pause = until_next_beat(time_of_day.unwrap_or_default(), beats.own().interval);
-        let rest = pause.saturating_sub(begun.elapsed());
-        // Never retry early twice in a row. A node that disconnects after every response would otherwise cause a busy
-        // loop.
-        if !answered || hurried {
-            hurried = false;
-            tokio::time::sleep(rest).await;
-        } else if timeout(rest, link.broken()).await.is_ok() {
-            // The node disconnected between two heartbeats.
-            hurried = true;
-            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
@@ -293,6 +327,7 @@ fn until_next_beat(time_of_day: Duration, interval: Duration) -> Duration {
 mod tests {
     use quorate_protocol::ids::ClusterId;
     use quorate_transport::Listener;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::shell::inbox;
@@ -323,7 +358,7 @@ mod tests {
     fn only_a_beat_that_differs_wakes_the_core() {
         let beats = SharedBeats::new();
         let wakes = |beat| {
-            beats.hear(beat);
+            beats.hear(beat, None);
             assert_eq!(beats.take_heard().len(), 1);
             assert!(beats.take_heard().is_empty());
             std::pin::pin!(beats.news.notified()).enable()
@@ -356,7 +391,7 @@ mod tests {
         let accepted = listener.accept().await.unwrap();
         let connection = accepted.into_connection::<HeartbeatRequest, HeartbeatResponse>();
         let serving = tokio::spawn(serve_channel(connection, |request, responder| {
-            let HeartbeatRequest::Beat { beat } = request;
+            let HeartbeatRequest::Beat { beat, .. } = request;
             responder.send(HeartbeatResponse::Beat(beat));
         }));
         let call_timeout = Duration::from_secs(20);

@@ -25,7 +25,10 @@ const SLOW_LASTS_MS: u64 = 600_000;
 /// A log write counts as recent for at least this long.
 const RECENT: Duration = Duration::from_secs(120);
 
-/// The number of batches in a row for which a member must be slow.
+/// The round trips to a node are forgotten if it does not answer for this long.
+const ROUND_TRIP_LASTS: Duration = Duration::from_secs(5);
+
+/// The number of batches or heartbeats in a row for which a member must be slow.
 const MEMBER_SAMPLES: usize = 8;
 
 /// The maximum number of characters that are shown of a key.
@@ -75,8 +78,26 @@ pub(super) struct Meter {
     /// The member whose acknowledgement arrived last.
     last_member: NodeId,
     apply_began: Option<Instant>,
-    /// The log writes at the last two times that the recent ones were set aside, and the later of those times.
-    earlier_log: ([Histogram; 2], Option<Instant>),
+    recent_log: Recent,
+    tick_delays: Histogram,
+    recent_ticks: Recent,
+    /// The round trips of the last heartbeats to each node, newest first, each with the time of its end.
+    round_trips: BTreeMap<NodeId, VecDeque<(Instant, Duration)>>,
+}
+
+/// A histogram at the last two times that its recent values were set aside, and the later of those times.
+#[derive(Default)]
+struct Recent([Histogram; 2], Option<Instant>);
+
+impl Recent {
+    fn p99_us(&mut self, all: &Histogram) -> Option<u64> {
+        let Self([older, newer], at) = self;
+        if at.get_or_insert_with(Instant::now).elapsed() > RECENT {
+            *older = std::mem::replace(newer, all.clone());
+            *at = Some(Instant::now());
+        }
+        all.since(older).quantile_us(0.99)
+    }
 }
 
 impl Meter {
@@ -95,12 +116,31 @@ impl Meter {
 
     /// Returns the 99th percentile of the recent log writes.
     pub(super) fn recent_log_write_us(&mut self) -> Option<u64> {
-        let ([older, newer], at) = &mut self.earlier_log;
-        if at.get_or_insert_with(Instant::now).elapsed() > RECENT {
-            *older = std::mem::replace(newer, self.meters.log.clone());
-            *at = Some(Instant::now());
-        }
-        self.meters.log.since(older).quantile_us(0.99)
+        self.recent_log.p99_us(&self.meters.log)
+    }
+
+    pub(super) fn tick_is_late_by(&mut self, delay: Duration) {
+        record(&mut self.tick_delays, delay);
+    }
+
+    /// Returns the 99th percentile of the delays of recent ticks.
+    pub(super) fn recent_tick_delay_us(&mut self) -> Option<u64> {
+        self.recent_ticks.p99_us(&self.tick_delays)
+    }
+
+    pub(super) fn note_round_trip(&mut self, node: NodeId, time: Duration) {
+        let times = self.round_trips.entry(node).or_default();
+        times.truncate(MEMBER_SAMPLES - 1);
+        times.push_front((Instant::now(), time));
+    }
+
+    /// Returns the shortest recent round trip to each node. A pause of a process affects only some round trips.
+    pub(super) fn best_round_trips(&mut self) -> Vec<(NodeId, Duration)> {
+        self.round_trips.retain(|_, times| times[0].0.elapsed() < ROUND_TRIP_LASTS);
+        let measured = self.round_trips.iter().filter(|(_, times)| times.len() == MEMBER_SAMPLES);
+        let best = measured
+            .filter_map(|(node, times)| Some((*node, times.iter().map(|(_, time)| *time).min()?)));
+        best.collect()
     }
 
     pub(super) fn ordered(&mut self, last: EntryId) {

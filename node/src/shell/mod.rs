@@ -16,7 +16,7 @@
 //! * [`offline`]: reads and creates such a directory for a recovery.
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
 //! * `heartbeats`: heartbeats, on their own thread.
-//! * `ticks`: decides how often the driver gets a tick.
+//! * `ticks`: what the driver gets on a tick, and how often.
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections. `clients`: calls from clients. `gateways`: the gateways of this process.
 //! * [`observer`]: an observer's main loop and calls. This file has a node's main loop and calls.
@@ -52,7 +52,6 @@ use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
-use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::KvRequest;
@@ -61,8 +60,7 @@ use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
-use quorate_protocol::settings::Settings;
-use quorate_protocol::time::{Moment, Timestamp};
+use quorate_protocol::time::Moment;
 use quorate_protocol::view::{Directory, Registration};
 use quorate_transport::admission::limits::limits;
 use quorate_transport::dial::link::ELECTION_IDLE_MAX;
@@ -97,7 +95,7 @@ pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;
 
 /// The maximum number of inputs that are handled before batches are sent.
 const BURST_MAX: usize = 4_096;
-/// The timeout of a call to another node. After a timeout the call may still have been carried out.
+/// The timeout of a call to another node, counted from its last progress. After a timeout the call may still have been carried out.
 const CALL_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// The timeout of a call that waits for a large read or write.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -180,6 +178,8 @@ enum PendingCall {
 /// One running node.
 struct Node {
     ticked_at: Instant,
+    /// When the driver last learned of the progress of slow transfers.
+    progress_taken_at: Instant,
     /// The arrival time of the last input that was not routine.
     last_activity_at: Instant,
     driver: Driver,
@@ -234,6 +234,7 @@ impl Process for Node {
         let shell = Shell::start(config, directory, inbox.clone(), driver::Input::CheckpointReply)?;
         Ok(Self {
             ticked_at: Instant::now(),
+            progress_taken_at: Instant::now(),
             last_activity_at: Instant::now(),
             driver,
             log_thread: JobThread::start(
@@ -295,7 +296,10 @@ impl Process for Node {
                     tracing::info!("stopping");
                     self.driver.stop(self.shell.now(), &mut self.shell.timeline);
                 }
-                () = &mut tick => self.tick(),
+                () = &mut tick => {
+                    self.shell.timeline.meter.tick_is_late_by(tick.deadline().elapsed());
+                    self.tick();
+                }
                 () = beats.news.notified(), if self.is_quiet() => self.last_activity_at = Instant::now(),
                 registered = &mut registration, if !has_registered => {
                     has_registered = true;
@@ -525,7 +529,7 @@ impl Node {
         let Some(link) = self.link(to) else {
             return inbox.drive(driver::Input::Answered { then, answer: None });
         };
-        let answer = link.call(request, timeout);
+        let answer = link.transfer(request, timeout);
         // The requests are sent in order, because the single-threaded runtime polls new tasks in the order in which
         // they were spawned. If an append did overtake another, the receiver would report a gap, and the append would
         // be sent again.
@@ -551,42 +555,12 @@ impl Node {
         self.source = Some(link.clone());
         let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call for a snapshot transfer", async move {
-            let answer = link.call(request, LONG_CALL_TIMEOUT).await;
+            let answer = link.transfer(request, LONG_CALL_TIMEOUT).await;
             let answer = answer
                 .inspect_err(|error| tracing::warn!(%error, "a snapshot transfer call failed"));
             let answer = answer.ok().map(Response::Bulk);
             inbox.drive(driver::Input::Answered { then, answer });
         }));
-    }
-
-    /// Gives the driver each new heartbeat with its arrival time, so that long intervals between ticks do not delay
-    /// failure detection.
-    fn take_beats(&mut self) {
-        for (came_at, beat) in self.heartbeats.beats.take_heard() {
-            let at = self.shell.at(came_at).max(self.driver.now());
-            let input = driver::Input::Heard(Event::Heard(Box::new(beat)));
-            self.driver.take(at, input, &mut self.shell.timeline);
-        }
-    }
-
-    /// Gives the driver the new heartbeats and then a tick, so that a node that was just heard from is not suspected.
-    fn tick(&mut self) {
-        self.take_beats();
-        let Settings { heartbeat_ms, suspect_after_ms, .. } = *self.driver.node().settings();
-        self.heartbeats.beats.set_pace(heartbeat_ms.into(), suspect_after_ms.into());
-        let node = self.driver.node();
-        if node.is_registered() {
-            self.shell.config.cluster.apply_settings(node.settings());
-            self.shell.keep_settings(node);
-        }
-        if let Some(view) = node.view() {
-            self.shell.timeline.meter.follows(view.coordinator);
-        }
-        self.driver.set_clock(self.shell.now(), Timestamp(now_ms()));
-        self.drive(driver::Input::Tick);
-        self.ticked_at = Instant::now();
-        self.watch_memory();
-        self.shell.follow_revocations();
     }
 
     /// Logs an error once the state outgrows this machine, before it begins to swap.

@@ -355,7 +355,7 @@ impl Observer {
             Link::new(address, Service::Source, self.shell.config.cluster.clone())
         });
         let answer = match purpose {
-            Purpose::Follow(_) | Purpose::Copy(_) => link.download(request, timeout.into()).boxed(),
+            Purpose::Follow(_) | Purpose::Copy(_) => link.transfer(request, timeout.into()).boxed(),
             _ => link.call(request, timeout.into()).boxed(),
         };
         let inbox = self.shell.inbox.clone();

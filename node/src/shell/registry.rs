@@ -17,8 +17,8 @@ use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{CallError, KnownCluster, Link, Service};
 use tokio::sync::watch;
 
-/// The timeout of one call to a server.
-const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// The timeout of one call to a server. The leader may need two further round trips to confirm its leadership.
+const TIMEOUT: Duration = Duration::from_millis(2_000);
 /// The time to wait for the last known leader before all servers are asked.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The first delay between two attempts to register. It doubles with each attempt.

@@ -2,10 +2,12 @@
 
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
 use quorate_protocol::view::{Members, Registration, View, node_beside};
 
 use super::Core;
+use super::effect::Effect;
 use super::register::check_address;
 use super::state::State;
 
@@ -54,6 +56,16 @@ impl Core {
     /// If `node` is the coordinator, makes another member take over. `node` stays a member. In the election, it votes
     /// for `to`.
     fn drain_node(&mut self, node: NodeId, to: Option<NodeId>) -> Result<(), RegistryError> {
+        self.hand_over(node, to)?;
+        if to.is_none() {
+            let nodes = self.addresses(self.state.directory.keys().copied());
+            let announcement = Announcement { drained: Some(node), ..self.announcement() };
+            self.deferred.push(Effect::Announce(nodes, Box::new(announcement)));
+        }
+        Ok(())
+    }
+
+    fn hand_over(&mut self, node: NodeId, to: Option<NodeId>) -> Result<(), RegistryError> {
         let active = self.state.active.as_ref().filter(|view| view.coordinator == node);
         let Some(epoch) = active.map(|view| view.epoch) else { return Ok(()) };
         if self.state.members().len() == 1 {

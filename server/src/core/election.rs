@@ -331,8 +331,8 @@ impl Core {
 
     /// Decides whether the coordinator of a two-member view keeps its role. With two members, one report is enough to
     /// start an election, so the two could keep deposing each other. The coordinator therefore stays while the server
-    /// is in contact with it.
-    fn incumbent_of_two(&self, active: &View, closed: bool) -> Incumbent {
+    /// is in contact with it, unless it answers no survey for as long as makes a node unreachable.
+    fn incumbent_of_two(&mut self, active: &View, closed: bool) -> Incumbent {
         let Some(election) = &self.election else { return Incumbent::Competes };
         if !self.incumbent_may_stay(election) || active.members.len() != 2 {
             return Incumbent::Competes;
@@ -341,9 +341,17 @@ impl Core {
             None if !closed => return Incumbent::Awaited,
             // A timeout does not prove that the coordinator is down, so check whether it was in contact recently.
             None | Some(Fitness::Silent(Silence::Timeout)) => {
-                self.is_in_contact(active.coordinator)
+                let asked_at = election.asked_at;
+                let limit = self.state.settings.unreachable_after();
+                let recent = self.unanswered.filter(|(_, last)| asked_at < *last + limit);
+                let first = recent.map_or(asked_at, |(first, _)| first);
+                self.unanswered = Some((first, asked_at));
+                self.is_in_contact(active.coordinator) && self.now < first + limit
             }
-            Some(fitness) => fitness.counts(),
+            Some(fitness) => {
+                self.unanswered = None;
+                fitness.counts()
+            }
         };
         if is_alive { Incumbent::Stays } else { Incumbent::Competes }
     }

@@ -110,6 +110,8 @@ pub struct Core {
     outbox: Outbox<Effect>,
     /// When each node last called or answered, or was reported live, since this process started.
     last_contact: BTreeMap<NodeId, Moment>,
+    /// The start of the first and of the last of the recent surveys that the reported coordinator has not answered.
+    unanswered: Option<(Moment, Moment)>,
     /// The random number that each node's new process must send back to prove that it is still running.
     challenges: BTreeMap<NodeId, (ProcessId, u64)>,
     reports: Option<SilenceReports>,
@@ -143,6 +145,7 @@ impl Core {
             deferred: Vec::new(),
             outbox: Outbox::default(),
             last_contact: BTreeMap::new(),
+            unanswered: None,
             challenges: BTreeMap::new(),
             reports: None,
             election: None,
@@ -330,6 +333,7 @@ impl Core {
             active: self.state.active.clone(),
             newest: self.state.newest,
             nodes: self.state.directory.clone(),
+            drained: None,
         }
     }
 

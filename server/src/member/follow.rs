@@ -10,7 +10,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
 use super::record::{Accepted, Ballot, Record, Step, is_majority};
-use super::{POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, PeerAddress, RegistryMember, Role};
+use super::{AskId, POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, PeerAddress, RegistryMember, Role};
 use crate::core::state::RegistryMembers;
 
 /// The delay between the campaigns of successive registry members.
@@ -40,7 +40,7 @@ pub(super) struct Campaign {
 }
 
 impl RegistryMember {
-    /// Returns the ballot of the leader, if a leader is in contact.
+    /// Returns the ballot of the leader, if a leader is in contact and answers this server.
     pub(super) fn leader(&self) -> Option<Ballot> {
         if let Role::Leader(lead) = &self.role {
             return Some(lead.ballot);
@@ -49,7 +49,19 @@ impl RegistryMember {
         // The leader sends nothing while it waits for this server's write.
         let is_saving = !self.outbox.is_durable();
         let silence_max = if is_saving { self.silence_max() } else { self.suspect_after() };
-        (self.now < at + silence_max).then_some(ballot)
+        let peer = self
+            .peers
+            .iter()
+            .find(|(place, _)| place.disk_id == ballot.member)
+            .map(|(_, peer)| peer);
+        let unreachable_after = self.settings().unreachable_after();
+        let distance = peer.map_or(Millis(0), |it| it.usual_silence(self.settings()));
+        // Nodes cannot vote at a leader that nobody can call.
+        let unanswered_since = peer.and_then(|it| it.unanswered_since);
+        let is_reachable = unanswered_since.is_none_or(|since| {
+            self.now < since + unreachable_after + self.delays.allowance(self.now)
+        });
+        (is_reachable && self.now < at + silence_max.max(distance)).then_some(ballot)
     }
 
     /// Returns the address of the leader. If the leader is not in contact, the address may come from other registry
@@ -148,10 +160,19 @@ impl RegistryMember {
 
     /// Returns the timeout of an attempt to become the leader. The timeout grows with each failure, so that slow disks
     /// do not cause endless attempts.
-    #[must_use]
-    pub fn campaign_timeout(&self) -> Millis {
+    pub(super) fn campaign_timeout(&self) -> Millis {
         let timeout = self.suspect_after().max(CAMPAIGN_TIMEOUT_MIN).0 << self.failures.min(4);
         Millis(timeout + self.delays.allowance(self.now).0)
+    }
+
+    /// Returns the timeout of a request that was just sent. It grows while the peer does not answer, because the peer may only be
+    /// far away.
+    #[must_use]
+    pub fn ask_timeout(&self, ask: AskId) -> Millis {
+        let peer = self.peers.values().find(|it| it.asked.is_some_and(|(asked, ..)| asked == ask));
+        let waited = peer.and_then(|it| it.unanswered_since).map(|since| self.now.since(since));
+        self.campaign_timeout()
+            .max(waited.unwrap_or_default().min(self.settings().unreachable_after()))
     }
 
     /// Whether this ballot can be genuine: see [`BALLOTS_AHEAD_MAX`].

@@ -10,7 +10,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::record::{Ballot, Step, is_majority};
-use super::{AskId, Effect, PeerAddress, RegistryMember, Role};
+use super::{AskId, Effect, Peer, PeerAddress, RegistryMember, Role};
 use crate::core::Core;
 use crate::core::effect::Effect as CoreEffect;
 use crate::core::event::{CallId, Event as CoreEvent, Ticket};
@@ -258,8 +258,11 @@ impl RegistryMember {
     }
 
     fn confirmed_within(&self, disk_id: DiskId, limit: Millis) -> bool {
-        let is_recent =
-            |(ask, asked): (AskId, Moment)| ask > AskId::default() && self.now < asked + limit;
-        self.peers.iter().any(|(place, peer)| place.disk_id == disk_id && is_recent(peer.confirmed))
+        let is_recent = |peer: &Peer| {
+            let (ask, asked) = peer.confirmed;
+            ask > AskId::default()
+                && self.now < asked + limit.max(peer.usual_silence(self.settings()))
+        };
+        self.peers.iter().any(|(place, peer)| place.disk_id == disk_id && is_recent(peer))
     }
 }

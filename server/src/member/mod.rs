@@ -105,7 +105,7 @@ pub enum Effect {
     /// Respond to another registry member.
     PeerReply(CallId, Box<PeerResponse>),
     /// Send a request to the registry member with this disk id at this address. Disk id zero means any disk. Then send
-    /// `PeerResponse`, after [`RegistryMember::campaign_timeout`] at the latest.
+    /// `PeerResponse`, after [`RegistryMember::ask_timeout`] at the latest.
     Ask(AskId, DiskId, String, Box<PeerRequest>),
     /// Perform a survey, an appointment or an announcement for the core.
     Core(CoreEffect),
@@ -127,6 +127,10 @@ struct Peer {
     asked: Option<(AskId, Moment, Option<Step>)>,
     /// When the peer last responded. `None` if the peer is known to be down.
     last_answer: Option<Moment>,
+    /// When the first request was sent since the peer last responded.
+    unanswered_since: Option<Moment>,
+    /// The time that the last response took.
+    round_trip: Millis,
     /// When to send the next request, unless one is needed earlier.
     next: Moment,
     /// No request is sent before this time, even if one is needed.
@@ -140,6 +144,13 @@ struct Peer {
     confirmed: (AskId, Moment),
     /// The step of the newest state that the peer is known to hold.
     step: Step,
+}
+
+impl Peer {
+    /// Returns the longest silence that the peer's distance explains. Servers send one request per round trip.
+    fn usual_silence(&self, settings: &Settings) -> Millis {
+        Millis(self.round_trip.0 * 5 / 2).min(settings.unreachable_after())
+    }
 }
 
 #[derive(Debug)]
@@ -457,6 +468,8 @@ impl RegistryMember {
         let Some((_, at, step)) = peer.asked.take() else { return };
         if answer.is_ok() {
             peer.last_answer = Some(self.now);
+            peer.unanswered_since = None;
+            peer.round_trip = self.now.since(at);
             self.delays.note(at, self.now);
         }
         match answer {
@@ -520,6 +533,7 @@ impl RegistryMember {
                 };
                 peer.asked_to_join = matches!(question, PeerRequest::Join(..));
                 peer.asked = Some((self.last_ask, self.now, step));
+                peer.unanswered_since.get_or_insert(self.now);
                 peer.next = self.now + again;
                 // Any disk may respond to these two requests.
                 let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));

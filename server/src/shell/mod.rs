@@ -523,7 +523,7 @@ impl Shell {
                 }
             }
             Effect::Ask(ask, to, address, question) => {
-                let timeout = Duration::from(self.member.campaign_timeout());
+                let timeout = Duration::from(self.member.ask_timeout(ask));
                 self.member_links.ask(ask, (to, address), *question, timeout);
             }
             Effect::Core(effect) => self.act_for_core(effect),

@@ -30,8 +30,8 @@ pub(crate) type NodeAddress = (DiskId, String);
 
 type NodeLink = Link<AppointeeRequest, AppointeeResponse>;
 
-/// Each link with the time of its last use. A link whose call fails is removed, because it backs off, which would delay an
-/// election after its node restarts.
+/// Each link with the time of its last use. A link whose dial has failed is removed, because it backs off, which would delay an
+/// election after its node restarts. One that is still connecting stays, for the next survey.
 type Links = Arc<Mutex<BTreeMap<NodeAddress, (NodeLink, Instant)>>>;
 
 /// Calls nodes.
@@ -144,7 +144,9 @@ impl Stub for Retrying {
                 // The link waits before it reconnects.
                 Err(CallError::NotSent(ConnectError::NotRegistered { .. })) if !left.is_zero() => {}
                 Err(error) => {
-                    self.links.lock().remove(&self.place);
+                    if self.link.has_failed() {
+                        self.links.lock().remove(&self.place);
+                    }
                     return Err(wrap_error(error));
                 }
                 Ok(response) => return Ok(response),

@@ -108,7 +108,9 @@ fn the_dashboard_has_the_permissions_of_its_user() {
 #[test]
 fn a_member_without_a_majority_is_healthy_but_not_ready() {
     let mut machines = Machines::start();
-    machines.coordinator();
+    // This lifts the drain of the first machine.
+    let coordinator = machines.coordinator();
+    machines.fleet.run_ok(&["machine", "drain", &machines.fleet.addresses[3 - coordinator]]);
     wait_until("it is ready", || machines.get(0, "/readyz").starts_with("HTTP/1.1 200"));
     for machine in [1, 2] {
         machines.fleet.signal(machine, Signal::KILL);
@@ -119,6 +121,19 @@ fn a_member_without_a_majority_is_healthy_but_not_ready() {
     wait_until("it is not ready", || machines.get(0, "/readyz").contains("[node_isolated]"));
     quorate_harness::assert_unready_everywhere(&machines.fleet, &machines.http[0], "node_isolated");
     assert!(machines.get(0, "/healthz").starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn only_the_machine_that_was_drained_last_is_unready() {
+    let machines = Machines::start();
+    for machine in [1, 2] {
+        machines.fleet.wait_whole(3);
+        machines.fleet.run_ok(&["machine", "drain", &machines.fleet.addresses[machine]]);
+        wait_until("it is unready", || {
+            machines.get(machine, "/readyz").contains("[machine_drained]")
+        });
+    }
+    wait_until("the first is ready", || machines.get(1, "/readyz").starts_with("HTTP/1.1 200"));
 }
 
 #[test]

@@ -128,22 +128,22 @@ fn a_script_may_wipe_the_next_machine_as_soon_as_status_succeeds() {
 }
 
 #[test]
-fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease() {
+fn followers_that_crash_in_turn_are_members_again_when_needed_and_prolong_no_lease() {
     let mut fleet = Fleet::founded(3);
     let coordinator = fleet.coordinator();
     let followers: Vec<_> = (0..3).filter(|machine| *machine != coordinator).collect();
     fleet.run_ok(&["write", "short", "lived", "--ttl", "3s"]);
     let begun = std::time::Instant::now();
-    // Evict the followers many times. If each eviction doubled the delay before a node is readmitted, the last rounds
+    // Each eviction doubles the delay before a node is readmitted. If the writes had to wait for that, the last rounds
     // would take half a minute.
     for (crashes, follower) in followers.iter().cycle().enumerate() {
         if crashes >= 16 && fleet.run(&["read", "short"]).status.code() == Some(1) {
             break;
         }
         fleet.kill(*follower);
+        fleet.run_ok(&["write", "other", "", "--timeout", "10s"]);
         wait_until("it is evicted", || fleet.status()["members"].as_array().unwrap().len() == 2);
         fleet.start(*follower, 3, &[]);
-        fleet.wait_whole(3);
         assert!(begun.elapsed() < quorate_harness::TIMEOUT, "after {crashes} crashes");
     }
     let log = fleet.log(followers[0]);

@@ -193,6 +193,20 @@ async fn a_failover_does_not_restart_a_ttl() {
 }
 
 #[tokio::test]
+async fn a_planned_restart_does_not_restart_a_ttl() {
+    let mut fleet = Fleet::founded(1);
+    let client = Client::connect(&fleet.addresses).await.unwrap();
+    client.write_with("k", "v", WriteOptions::default().ttl(HOUR)).await.unwrap();
+    let has_aged = async || matches!(client.ttl("k").await, Ok(TimeToLive::Remaining(left)) if left < HOUR - Duration::from_secs(5));
+    eventually("time passes", async || has_aged().await.then_some(())).await;
+    fleet.signal(0, rustix::process::Signal::TERM);
+    quorate_harness::wait_until("it has stopped", || fleet.has_ended(0));
+    fleet.start(0, 1, &[]);
+    client.write("after", "").await.unwrap();
+    assert!(has_aged().await);
+}
+
+#[tokio::test]
 async fn settling_tells_whether_a_change_was_applied_and_keeps_it_from_being_applied_later() {
     let (fleet, ..) = start();
     let client = Client::connect(&fleet.addresses).await.unwrap();

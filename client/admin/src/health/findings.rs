@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 
 use quorate_client::ConnectError;
 use quorate_protocol::finding::{Finding, Scope, kinds};
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::{RegistryMemberStatus, ServerStatus};
 
 use super::{Health, Obstacle, Reach, ShardsHealth};
@@ -16,6 +18,7 @@ impl Health {
         let mut all = Vec::from_iter(self.outage_finding());
         all.extend(self.registry_finding());
         all.extend(self.current_nodes().filter_map(|report| self.silence(report)));
+        all.extend(self.cut_off());
         all.extend(self.absent_servers());
         all.extend(self.degraded().map(|what| kinds::NO_SPARE.found(what)));
         all.extend(self.unconfirmed().map(|what| kinds::MACHINE_UNCONFIRMED.found(what)));
@@ -113,6 +116,23 @@ impl Health {
             Some(remedy) => finding.remedy(remedy),
             None => finding,
         })
+    }
+
+    /// Reports the running machine that takes part in the most broken links between nodes.
+    fn cut_off(&self) -> Option<Finding> {
+        let running =
+            self.found.nodes.iter().filter_map(|it| Some((it.node?, it.status.as_ref().ok()?)));
+        let running = Vec::from_iter(running.filter(|(_, status)| status.role != Role::Joining));
+        let lost_by = |(node, status): &(NodeId, &NodeStatus)| {
+            let others = running.iter().filter(|(other, theirs)| {
+                status.suspects.contains(other) || theirs.suspects.contains(node)
+            });
+            (*node, Vec::from_iter(others.map(|(other, _)| other.to_string())))
+        };
+        let (node, others) = running.iter().map(lost_by).max_by_key(|(_, others)| others.len())?;
+        let what =
+            format!("{node} is running, but calls between it and {} fail", others.join(" and "));
+        (!others.is_empty()).then(|| kinds::MACHINE_CUT_OFF.found(what))
     }
 
     /// Reports the registry members that do not vote, except on machines whose node is reported.

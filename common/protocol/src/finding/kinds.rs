@@ -34,6 +34,15 @@ crate::kinds! {
         "More than 1 % of the recent log writes took longer than a quarter of `suspect_after`.",
         "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings set`, so that a \
          slow disk is not mistaken for a failed machine; see docs/runbooks/disk-problems.md";
+    PROCESSOR_SHORT = "processor_short", Advice, Machine,
+        "More than 1 % of the node's recent timers were late by more than a quarter of `suspect_after`.",
+        "give the machine more processor time, or move other programs off it";
+    NETWORK_SLOW = "network_slow", Warning, Cluster,
+        "A round trip between two machines takes most of `suspect_after`, so a failover may be slow or fail.",
+        "if the machines are that far apart, raise the settings that the message names";
+    MACHINE_DRAINED = "machine_drained", Warning, Machine,
+        "The machine was drained for maintenance. Its `/readyz` fails, so that load balancers avoid it.",
+        "restart it; otherwise it is ready again after ten minutes, or when another machine is drained";
     CONNECTIONS_FULL = "connections_full", Warning, Machine,
         "The machine has refused new clients in the last minute. Those that are connected stay.",
         "give the machine more memory or a higher open file limit, or spread the clients over more machines or observers";
@@ -93,6 +102,9 @@ crate::kinds! {
     MACHINE_DOWN = "machine_down", Degraded, Cluster,
         "A machine's node does not answer. That machine's own health checks fail.",
         "start the machine, or check the network; a machine that stops by itself, as with a revoked certificate, logs why";
+    MACHINE_CUT_OFF = "machine_cut_off", Warning, Cluster,
+        "A machine answers this client, but calls between it and other machines fail.",
+        "check the firewalls in both directions, and the path's packet loss and MTU";
     MACHINE_REJECTED = "machine_rejected", Degraded, Cluster,
         "A process answers at a machine's address, but the connection was rejected.",
         "fix the cause, such as an expired certificate, a release that is too old, or another program on the port. If \

@@ -74,4 +74,6 @@ pub struct Announcement {
     /// and copy calls do.
     pub newest: Promise,
     pub nodes: Directory,
+    /// The node that an operator has just drained. Any node that was drained earlier is ready again.
+    pub drained: Option<NodeId>,
 }

@@ -1,5 +1,6 @@
 //! Heartbeats, which every node sends to every other.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::entry_id::{EntryId, Promise};
@@ -9,8 +10,9 @@ use crate::view::View;
 /// The heartbeat call.
 #[tarpc::service]
 pub trait Heartbeat {
-    /// Sends the caller's state, and returns the receiver's.
-    async fn beat(beat: Beat) -> Beat;
+    /// Sends the caller's state, and returns the receiver's. The receiver ignores the padding, which tests that large packets
+    /// arrive.
+    async fn beat(beat: Beat, padding: Bytes) -> Beat;
 }
 
 /// A node's state. A heartbeat never raises the receiver's promise.

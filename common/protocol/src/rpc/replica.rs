@@ -26,6 +26,8 @@ pub trait Replica {
     async fn confirm(follower: Option<(NodeId, Promise)>) -> Result<Confirmed, Refused>;
     /// Sent by any node to the coordinator, to report that another node is unresponsive.
     async fn report_node(report: NodeReport);
+    /// Sent by `node` to the source of its snapshot while a slow page is arriving, so that the source sees the progress.
+    async fn receiving(node: NodeId);
 }
 
 /// Asks for a promise.

@@ -99,6 +99,8 @@ pub struct Standing {
     pub has_caught_up: bool,
     /// Whether the node follows a coordinator that has a majority, and has a recent state.
     pub is_current: bool,
+    /// Whether the node has heard from no majority for longer than a failover takes. Requests would only time out.
+    pub is_cut_off: bool,
     /// The shard id, if the node's cluster is a shard.
     pub shard: Option<ShardId>,
     /// The periods of the node's state, if it has caught up and its cluster has predecessors. Recent ones may be missing.

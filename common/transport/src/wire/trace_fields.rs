@@ -165,6 +165,7 @@ impl Traced for ReplicaRequest {
             Self::Confirm { .. } => "replica.majority",
             Self::TransferFrom { .. } => "replica.transfer_from",
             Self::ReportNode { .. } => "replica.report_node",
+            Self::Receiving { .. } => "replica.receiving",
         }
     }
 
@@ -183,7 +184,7 @@ impl Traced for ReplicaRequest {
             Self::Pull { pull } => {
                 out.field("epoch", pull.promise.epoch).field("after", pull.after)
             }
-            Self::Confirm { .. } => out,
+            Self::Confirm { .. } | Self::Receiving { .. } => out,
             Self::TransferFrom { order } => {
                 out.field("epoch", order.promise.epoch).field("source", order.source)
             }
@@ -218,7 +219,7 @@ impl Traced for ReplicaResponse {
             | Self::Append(Appended::Refused(why))
             | Self::Pull(Pulled::Refused(why))
             | Self::TransferFrom(Err(why)) => out.field("refused", why),
-            Self::TransferFrom(Ok(())) | Self::ReportNode(()) => out,
+            Self::TransferFrom(Ok(())) | Self::ReportNode(()) | Self::Receiving(()) => out,
         }
     }
 }
@@ -233,7 +234,7 @@ impl Traced for HeartbeatRequest {
     }
 
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
-        let Self::Beat { beat } = self;
+        let Self::Beat { beat, .. } = self;
         write_beat(beat, out)
     }
 }

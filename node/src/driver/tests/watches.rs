@@ -156,3 +156,12 @@ fn watches_that_have_missed_many_changes_take_only_a_short_turn() {
     assert!(searches_in_a_turn(Range::prefix(&key)) < 8);
     assert_eq!(searches_in_a_turn(Range::Key(key)), 1_000);
 }
+
+#[test]
+fn a_watcher_learns_its_position_before_a_stale_node_refuses_it() {
+    let mut driver = driver();
+    watch(&mut driver, 1, "idle", 1, false);
+    apply(&mut driver, [put("other")]);
+    tick(&mut driver, 0);
+    assert_eq!(answers(&mut driver), ["1: [] up to 2"]);
+}

@@ -143,6 +143,7 @@ pub(crate) fn requests(seeds: &Seeds) {
             },
             AppointeeRequest::Announce {
                 announcement: Announcement {
+                    drained: None,
                     active: Some(view()),
                     newest: promise(),
                     nodes: nodes(),
@@ -161,7 +162,7 @@ pub(crate) fn requests(seeds: &Seeds) {
             BulkRequest::Close { session: 4 },
         ],
     );
-    request(seeds, 8, vec![HeartbeatRequest::Beat { beat: beat() }]);
+    request(seeds, 8, vec![HeartbeatRequest::Beat { beat: beat(), padding: Default::default() }]);
     kv_requests(seeds);
     source_requests(seeds);
     let mut clock = VectorClock::new();
