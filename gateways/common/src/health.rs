@@ -25,7 +25,9 @@ pub async fn own_findings(client: &Router, node: &OwnNode) -> Vec<Finding> {
 /// Returns whether a finding of a machine means that clients should use another one.
 #[must_use]
 pub fn fails_readiness(finding: &Finding) -> bool {
-    finding.severity >= Severity::Unready || fails_liveness(finding)
+    finding.severity >= Severity::Unready
+        || finding.is(&kinds::MACHINE_DRAINED)
+        || fails_liveness(finding)
 }
 
 /// Returns whether a restart could help. It cannot help a machine that waits for a majority, for example.

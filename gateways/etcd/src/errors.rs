@@ -31,6 +31,7 @@ errors! {
         most 16 MiB and scan at most 256 MiB; nothing was changed; read the keys with a separate \
         range request";
     no_majority: Unavailable, "etcdserver: no leader";
+    cut_off: DeadlineExceeded, "etcdserver: no leader; this machine reaches no majority, and has changed nothing";
     bad_transferee: FailedPrecondition, "etcdserver: bad leader transferee";
     compacted: OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     future: OutOfRange, "etcdserver: mvcc: required revision is a future revision";

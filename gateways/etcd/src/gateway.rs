@@ -123,7 +123,7 @@ pub(crate) fn http_code(code: Code) -> StatusCode {
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unavailable | Code::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
         Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }

@@ -46,7 +46,7 @@ impl EtcdCaller {
         let options = read_options(serializable).at_least(at.map_or(known, |at| at.min(known)));
         // Time out early: a node without a leader is unlikely to receive the missing revisions, so the client should
         // try another node.
-        if serializable && !self.machine.has_leader() {
+        if self.machine.node.with_standing(|it| it.is_cut_off || (serializable && !it.is_current)) {
             options.timeout(TIMEOUT / 10)
         } else {
             options
@@ -66,6 +66,10 @@ impl EtcdCaller {
     }
 
     pub(crate) async fn command(&self, command: Command) -> Result<Answer, Status> {
+        // etcd's Go client repeats a change at another machine after this code, and after no other.
+        if self.ticket.is_some() && self.machine.node.with_standing(|it| it.is_cut_off) {
+            return Err(errors::cut_off());
+        }
         let options = ChangeOptions::default().timeout(TIMEOUT);
         let (_, answer, _) = self.client.command(command, options).await.map_err(errors::of)?;
         Ok(answer)

@@ -49,8 +49,9 @@ pub(crate) async fn grant(
     };
     let time = Millis(unsigned(ttl) * 1_000);
     caller.command(Command::Grant { lease: lease(id), ttl: time, key: None }).await?;
-    let header = caller.plain_header();
-    Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
+    // A grant has no revision of its own, and this machine's state may lag.
+    let (_, header) = caller.newest().await?;
+    Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
 }
 
 pub(crate) async fn revoke(

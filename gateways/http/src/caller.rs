@@ -10,10 +10,11 @@ use axum::http::Extensions;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_client::DEFAULT_TIMEOUT;
 use quorate_client::router::Router;
+use quorate_client::{DEFAULT_TIMEOUT, Error};
 use quorate_gateway::{Arrival, Caller, Ticket};
 use quorate_protocol::access::Principal;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_transport::admission::audit;
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::turns::Turn;
@@ -92,7 +93,39 @@ impl HttpCaller {
                        log in";
             return Err(Problem::new(Code::Forbidden, why));
         }
-        Ok(Self { caller, ticket: arrival.ticket.clone(), gateway })
+        let caller = Self { caller, ticket: arrival.ticket.clone(), gateway };
+        let path = request.uri.path();
+        if !request.method.is_safe() && path.starts_with("/v1/") && path != "/v1/token" {
+            caller.check_majority()?;
+        }
+        Ok(caller)
+    }
+
+    /// Fails if a request that needs a majority would only time out, so that its client tries another machine.
+    pub(crate) fn check_majority(&self) -> Result<(), Problem> {
+        if self.gateway.config.node.with_standing(|it| it.is_cut_off) {
+            let why =
+                "this machine reaches no majority, and has changed nothing; try another machine";
+            return Err(Problem::new(Code::Unavailable, why));
+        }
+        Ok(())
+    }
+
+    /// Returns the status of this machine's shard, or `None` if the cluster has no shards. The machine's own node knows it, so
+    /// no other machine can delay the answer. The gateway's routers learn the map from it.
+    pub(crate) async fn shard_status(&self) -> Result<Option<ShardStatus>, Error> {
+        let node = &self.gateway.config.node;
+        let (has_caught_up, shard) = node.with_standing(|it| (it.has_caught_up, it.shard));
+        let status = match self.client.via(node.address()).ok().filter(|_| has_caught_up) {
+            None => self.client.shard_status(DEFAULT_TIMEOUT).await?,
+            Some(_) if shard.is_none() => None,
+            Some(own) => own.shard_status(DEFAULT_TIMEOUT).await?,
+        };
+        if let Some(status) = &status {
+            self.client.learn(status);
+            self.gateway.waiter.learn(status);
+        }
+        Ok(status)
     }
 
     /// Waits until the caller's account has room for a response of up to this size. Keep the result until the handler

@@ -86,7 +86,8 @@ pub(super) async fn read_key(
     let wanted = Tag::of(headers, &IF_MATCH)?;
     let known = Tag::of(headers, &IF_NONE_MATCH)?;
     let get = Get { at: at.map(|it| it.0), ..Get::of(Range::Key(key.clone())) };
-    let read = || caller.client.get(get.clone(), read_options(level));
+    let options = read_options(caller, level)?;
+    let read = || caller.client.get(get.clone(), options);
     let ((mut got, _), _room) =
         caller.read(PAGE_BYTES, read, |(got, _)| got.items.iter().map(Item::bytes).sum()).await?;
     let item = got.items.pop().ok_or_else(|| no_such_key(&key))?;

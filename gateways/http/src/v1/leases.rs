@@ -51,18 +51,18 @@ pub(super) async fn grant(
     _: Query<NoParameters>,
     JsonBody(NewLease { ttl, key }): JsonBody<NewLease>,
 ) -> Result<Response, Problem> {
-    let id = new_lease(&caller.client, ttl, key.map(Key::from)).await?.to_string();
+    let id = new_lease(&caller, ttl, key.map(Key::from)).await?.to_string();
     let lease = Lease { id, remaining_ms: ttl.0.as_millis() as u64, keys: None };
     Ok((StatusCode::CREATED, respond(&lease)).into_response())
 }
 
-async fn new_lease(client: &Router, ttl: Time, key: Option<Key>) -> Result<LeaseName, Problem> {
+async fn new_lease(caller: &HttpCaller, ttl: Time, key: Option<Key>) -> Result<LeaseName, Problem> {
     let ttl = Millis(ttl.ttl()?.as_millis() as u64);
     // The id zero means no lease. The highest bit is cleared, because etcd clients use signed ids.
     let id = LeaseId((getrandom::u64().expect("the system gives out randomness") >> 1).max(1));
     let lease = LeaseName { id, key };
     let grant = Command::Grant { lease: id, ttl, key: lease.key.clone() };
-    match shard_of(client, &lease).await?.command(grant, ChangeOptions::default()).await {
+    match shard_of(caller, &lease).await?.command(grant, ChangeOptions::default()).await {
         Ok(_) => Ok(lease),
         // Even if the lease was created, nobody learns its id, so it expires without any effect.
         Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
@@ -86,7 +86,7 @@ pub(super) async fn describe(
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
-    let shard = shard_of(&caller.client, &lease).await?;
+    let shard = shard_of(&caller, &lease).await?;
     let leases = Leases::of_key(&shard, lease.key.as_ref());
     let _room = caller.reserve_response(ANSWER_BYTES_MAX).await?;
     let found =
@@ -113,7 +113,7 @@ pub(super) async fn renew(
     _: Upload,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
-    let shard = shard_of(&caller.client, &lease).await?;
+    let shard = shard_of(&caller, &lease).await?;
     report(
         &lease,
         Leases::of_key(&shard, lease.key.as_ref()).keep_alive(lease.id, DEFAULT_TIMEOUT).await?,
@@ -134,7 +134,7 @@ pub(super) async fn revoke(
     _: Query<NoParameters>,
 ) -> Result<StatusCode, Problem> {
     let lease = lease_of(&uri)?;
-    let shard = shard_of(&caller.client, &lease).await?;
+    let shard = shard_of(&caller, &lease).await?;
     Leases::of_key(&shard, lease.key.as_ref()).revoke(lease.id, ChangeOptions::default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -147,8 +147,9 @@ fn lease_of(uri: &Uri) -> Result<LeaseName, Problem> {
 
 /// Returns the router for a lease. A lease without a key is in the first shard, whichever machine
 /// receives the request.
-async fn shard_of(client: &Router, lease: &LeaseName) -> Result<Router, Error> {
-    if lease.key.is_none() && client.shard_status(DEFAULT_TIMEOUT).await?.is_some() {
+async fn shard_of(caller: &HttpCaller, lease: &LeaseName) -> Result<Router, Error> {
+    let client = &caller.client;
+    if lease.key.is_none() && caller.shard_status().await?.is_some() {
         return client.shard(ShardId::FIRST);
     }
     Ok(client.clone())

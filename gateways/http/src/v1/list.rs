@@ -91,9 +91,8 @@ pub(super) async fn list(
         return read_key(&caller, key.into(), &headers, ReadParameters { at, level }).await;
     }
     let whole = Range::prefix(&prefix.unwrap_or_default().into());
-    let scope =
-        Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
-    let options = read_options(level);
+    let scope = Scope::new(&caller, whole.clone(), false).await?;
+    let options = read_options(&caller, level)?;
     let keys_only = is_set(keys_only);
     let listing = |get, options| Listing::new(client, get, options).readable_part_of(whole.clone());
     let mut partial = false;

@@ -12,6 +12,7 @@ use quorate_client::{Key, LeaseId};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use crate::caller::HttpCaller;
 use crate::input::{Time, number, path_rest};
 use crate::problem::{Code, Problem};
 
@@ -54,11 +55,17 @@ pub(super) enum Consistency {
     Stale,
 }
 
-pub(super) fn read_options(level: Option<Consistency>) -> ReadOptions {
-    ReadOptions::default().level(match level {
-        None | Some(Consistency::Linearizable) => Level::Linearizable,
+pub(super) fn read_options(
+    caller: &HttpCaller,
+    level: Option<Consistency>,
+) -> Result<ReadOptions, Problem> {
+    Ok(ReadOptions::default().level(match level {
+        None | Some(Consistency::Linearizable) => {
+            caller.check_majority()?;
+            Level::Linearizable
+        }
         Some(Consistency::Stale) => Level::Stale,
-    })
+    }))
 }
 
 /// The id of a lease, as returned by `POST /v1/leases`.

@@ -10,12 +10,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_client::router::command::{KeyChange, Range};
 use quorate_client::router::{Changes, Cut, Router, ShardId};
-use quorate_client::{DEFAULT_TIMEOUT, Error, Key, Revision};
+use quorate_client::{Error, Key, Revision};
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::shard::SHARDS_MAX;
 use serde::{Deserialize, Serialize};
 
+use crate::caller::HttpCaller;
 use crate::problem::{Code, Problem};
 
 /// The maximum number of unfinished revisions in a position. There is about one for each shard.
@@ -35,12 +36,12 @@ impl Scope {
     /// Creates a scope. As a side effect, the router learns whether the cluster is sharded. `own` is this machine's
     /// cluster.
     pub(super) async fn new(
-        client: &Router,
-        own: ClusterId,
+        caller: &HttpCaller,
         range: Range,
         has_events: bool,
     ) -> Result<Self, Error> {
-        let status = client.shard_status(DEFAULT_TIMEOUT).await?;
+        let own = caller.gateway.config.cluster.id();
+        let status = caller.shard_status().await?;
         let first = status.and_then(|it| Some(it.map.shards.get(&ShardId::FIRST)?.cluster));
         Ok(Self { cluster: first.unwrap_or(own), range, has_events })
     }

@@ -140,8 +140,7 @@ impl Watching {
         };
         caller.ticket.begin_watch(2 * GATEWAY_REQUEST_BYTES);
         let client = caller.waiter();
-        let scope =
-            Scope::new(&client, caller.gateway.config.cluster.id(), range, is_set(events)).await?;
+        let scope = Scope::new(&caller, range, is_set(events)).await?;
         let position = match after.as_deref() {
             None => start(&client, scope, None).await?,
             Some(GONE) => {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use quorate_etcd::pb;
 use quorate_etcd::pb::request_op::Request as Operation;
 use quorate_etcd::pb::response_op::Response;
-use quorate_harness::{Fleet, TIMEOUT, free_pairs, wait_until};
+use quorate_harness::{Fleet, TIMEOUT, eventually, free_pairs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -308,4 +308,51 @@ async fn a_restarted_machine_shows_nothing_until_it_has_caught_up() {
         }
     };
     assert_eq!(first_answer.kvs[0].mod_revision, revision);
+}
+
+/// etcd's Go client repeats a change at another machine only after this code.
+#[tokio::test]
+async fn a_machine_without_a_majority_fails_a_change_before_it_sends_it() {
+    let three = Three::found().await;
+    three.wait_healthy(0);
+    three.signal_all_but(0, Signal::STOP);
+    let put = async |key: String| {
+        let request = pb::PutRequest { key: key.into_bytes(), ..Default::default() };
+        call::<_, pb::PutResponse>(&three.channels[0], "/etcdserverpb.KV/Put", request).await
+    };
+    wait_until("it is unhealthy", || three.probe(0, "/health") != 200);
+    // A first change may leave before the machine has noticed, and then times out with an unknown outcome.
+    drop(put("unknown".into()).await);
+    assert_eq!(put("refused".into()).await.unwrap_err().code(), Code::DeadlineExceeded);
+    three.signal_all_but(0, Signal::CONT);
+    three.wait_healthy(0);
+    let found = call::<_, pb::RangeResponse>(
+        &three.channels[0],
+        "/etcdserverpb.KV/Range",
+        range_of("refused"),
+    );
+    assert_eq!(found.await.unwrap().count, 0);
+}
+
+#[tokio::test]
+async fn a_grant_on_a_machine_that_lags_has_the_newest_revision_in_its_header() {
+    let three = Three::found().await;
+    let coordinator = three.fleet.coordinator();
+    let lagging = (coordinator + 1) % 3;
+    let value = "v".repeat(1 << 20);
+    for _ in 0..3 {
+        three.fleet.signal(lagging, Signal::STOP);
+        let mut newest = 0;
+        for _ in 0..8 {
+            newest = write(&three.channels[coordinator], "k", value.as_str()).await;
+        }
+        three.fleet.signal(lagging, Signal::CONT);
+        let request = pb::LeaseGrantRequest { ttl: 60, id: 0 };
+        let granted: pb::LeaseGrantResponse =
+            eventually("the machine has a majority", async || {
+                call(&three.channels[lagging], "/etcdserverpb.Lease/LeaseGrant", request).await.ok()
+            })
+            .await;
+        assert_eq!(granted.header.unwrap().revision, newest);
+    }
 }
