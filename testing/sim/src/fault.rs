@@ -43,6 +43,10 @@ pub(crate) enum Fault {
     Reset,
     /// The latency of a machine rises.
     SlowLink,
+    /// A machine's link carries few bytes per second.
+    NarrowLink,
+    /// A node or a server accepts no connections, but its own calls work.
+    Deaf,
     /// Syncs take longer.
     SlowDisk,
     /// All syncs hang for a while.
@@ -124,6 +128,8 @@ impl Fault {
         Self::Clog,
         Self::Reset,
         Self::SlowLink,
+        Self::NarrowLink,
+        Self::Deaf,
         Self::SlowDisk,
         Self::StallDisk,
         Self::FailSync,
@@ -189,6 +195,8 @@ impl Fault {
             Self::Clog => "clog",
             Self::Reset => "reset",
             Self::SlowLink => "slow-link",
+            Self::NarrowLink => "narrow-link",
+            Self::Deaf => "deaf",
             Self::SlowDisk => "slow-disk",
             Self::StallDisk => "stall-disk",
             Self::FailSync => "fail-sync",

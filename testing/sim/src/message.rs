@@ -4,9 +4,11 @@ use quorate_client::connection::core as connection;
 use quorate_node::{driver, observer};
 use quorate_protocol::access::Author;
 use quorate_protocol::ids::{DiskId, Epoch, NodeId};
+use quorate_protocol::rpc::bulk::BulkResponse;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
+use quorate_protocol::rpc::replica::{Pulled, ReplicaRequest, ReplicaResponse};
 use quorate_server::core::event::SurveyId;
 use quorate_server::member::AskId;
 use quorate_server::member::message::{PeerRequest, PeerResponse};
@@ -48,6 +50,32 @@ pub(crate) enum Response {
     Beat(Box<Beat>),
     Registry(Box<RegistryResponse>),
     RegistryMember(Box<PeerResponse>),
+}
+
+impl Request {
+    /// Returns the size of the entries in a request, or `None` if it does not use the connection for appends.
+    pub(crate) fn replicated_bytes(&self) -> Option<usize> {
+        let Self::Node(request) = self else { return None };
+        match &**request {
+            driver::Request::Replica(ReplicaRequest::Append { append }) => Some(append.batch.len()),
+            driver::Request::Replica(_) => Some(0),
+            _ => None,
+        }
+    }
+}
+
+impl Response {
+    /// Returns the size of the entries or of the snapshot page in a response to a node, if it has any.
+    pub(crate) fn replicated_bytes(&self) -> Option<usize> {
+        let Self::Node(response) = self else { return None };
+        match &**response {
+            driver::Response::Replica(ReplicaResponse::Pull(Pulled::Entries { batch })) => {
+                Some(batch.len())
+            }
+            driver::Response::Bulk(BulkResponse::Page(Ok(page))) => Some(page.parts.len()),
+            _ => None,
+        }
+    }
 }
 
 /// Why a call failed.

@@ -180,6 +180,31 @@ impl Plan {
         plan
     }
 
+    /// Returns the plan of a cluster with the default settings, and without clients or faults.
+    pub(crate) fn calm(rng: &mut SeededRng) -> Self {
+        let nodes = rng.one_of(&[3, 3, 5]);
+        Self {
+            nodes,
+            server_count: nodes,
+            founders: nodes,
+            observers: 0,
+            clients: 0,
+            has_users: false,
+            is_upgrading: false,
+            habits: Habits { read_bytes: usize::MAX, merged_bytes: usize::MAX, ..Habits::USUAL },
+            part_bytes: quorate_node::driver::PART_BYTES,
+            session_limits: SessionLimits::default(),
+            settings: Settings::default(),
+            network: Network::reliable(Delay::Micros(50, 2_000)),
+            delivers_in_order: true,
+            disk: Disk { sync_us: (200, 200), segment_bytes: 1 << 20, save_ms: 1 },
+            clocks_drift: false,
+            faults: Vec::new(),
+            has_disaster: false,
+            ..Self::new(rng)
+        }
+    }
+
     /// Gives some runs behaviour that is legal, but rare in production.
     fn add_rare_behaviour(&mut self, rng: &mut SeededRng) {
         if rng.percent(25) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_faulty_disk::TornFiles;
-use quorate_node::core::event::{Event, Ticket};
+use quorate_node::core::event::{Arrival, Event, Ticket};
 use quorate_node::driver::{
     self, CallId as NodeCall, CheckpointReply, Driver, InitialState, Input, LogJob, Output,
     ReadPurpose,
@@ -32,7 +32,7 @@ use crate::snapshot;
 /// The deadline of a client's request.
 pub(crate) const REQUEST_MS: u64 = 1_000;
 /// The timeout of a call to another node.
-const CALL_MS: u64 = 2_000;
+pub(crate) const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
 /// A node rests only after this long with nothing but routine inputs.
 const QUIET_MIN: Millis = Millis(1_000);
@@ -163,6 +163,11 @@ impl Process {
         }
     }
 
+    /// Returns the number of TTLs whose expiry the coordinator has begun since the last call.
+    pub(crate) fn count_new_expiries(&mut self) -> u64 {
+        self.ttls.count_new_expiries(&self.driver)
+    }
+
     pub(crate) fn request(
         &mut self,
         now: Moment,
@@ -187,7 +192,7 @@ impl Process {
             Request::Beat(beat) => {
                 let own = self.driver.beat().map(|beat| Response::Beat(Box::new(beat)));
                 self.out.extend(own.map(|beat| Out::Answer(call, beat)));
-                self.take(now, Input::Heard(Event::Heard(beat)), checks);
+                self.take(now, Input::Heard(Event::Heard(beat, Arrival::Call)), checks);
             }
             // Only servers receive these requests.
             Request::Registry(_) | Request::RegistryMember(..) => {}
@@ -207,7 +212,9 @@ impl Process {
                 Input::Answered { then, answer: Some(*answer) }
             }
             (Purpose::Driver(then), _) => Input::Answered { then, answer: None },
-            (Purpose::Beat(_), Some(Response::Beat(beat))) => Input::Heard(Event::Heard(beat)),
+            (Purpose::Beat(_), Some(Response::Beat(beat))) => {
+                Input::Heard(Event::Heard(beat, Arrival::Answer))
+            }
             _ => return,
         };
         self.take(now, input, checks);
@@ -389,7 +396,7 @@ impl Process {
 /// Whether an idle node stays idle after this input. A call that changes data is followed by an input from the log.
 fn is_routine(input: &Input) -> bool {
     match input {
-        Input::Tick | Input::Heard(Event::Heard(_)) => true,
+        Input::Tick | Input::Heard(Event::Heard(..)) => true,
         Input::Request { request, .. } => matches!(
             request,
             driver::Request::Kv(..)

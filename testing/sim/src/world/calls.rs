@@ -1,7 +1,7 @@
 //! Calls between processes over the simulated network, and their responses, failures and timeouts.
 
 use quorate_node::core::event::Event;
-use quorate_node::driver::{self, Input};
+use quorate_node::driver::{self, CallPurpose, Input};
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
@@ -12,11 +12,15 @@ use quorate_server::member::Event as RegistryMemberEvent;
 
 use super::{Context, Due, World};
 use crate::address;
+use crate::host::process::CALL_MS;
 use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
 use crate::server::Server;
 
 /// The timeout of a call to one server.
 const SERVER_CALL_MS: u64 = 1_000;
+
+/// The interval at which a node learns of the progress of a slow call.
+const PROGRESS_INTERVAL: Millis = Millis(100);
 
 impl World {
     /// Whether the process that made a call still runs.
@@ -129,12 +133,58 @@ impl World {
         if is_forwarded(&request) || matches!(caller.end, Endpoint::Client(_)) {
             arrivals.truncate(1);
         }
+        let time = self.transmit(&context, (caller.end, to), request.replicated_bytes());
         for at in arrivals {
             let context = context.clone();
             let request = request.clone();
             let due = Due::Request { context, to, life, disk_id, generation, request };
-            self.scheduler.schedule(at, due);
+            self.scheduler.schedule(at + time, due);
         }
+    }
+
+    /// Returns the time that a message of a call needs on a narrow link.
+    fn transmit(
+        &mut self,
+        context: &Context,
+        link: (Endpoint, Endpoint),
+        bytes: Option<usize>,
+    ) -> Millis {
+        let now = self.scheduler.now();
+        let time = bytes.map_or(Millis(0), |bytes| self.net.transmit(now, link, bytes));
+        if time > PROGRESS_INTERVAL {
+            self.progresses_until.insert(context.call, now + time);
+            if bytes > Some(0) {
+                let due = Due::Progress { context: context.clone(), until: now + time };
+                self.scheduler.schedule(now + PROGRESS_INTERVAL, due);
+            }
+        }
+        time
+    }
+
+    /// Tells a node of the progress of its slow call, as the real shell does.
+    pub(super) fn call_progresses(&mut self, context: Context, until: Moment) {
+        let Some((_, to)) = self.open.get(&context.call) else { return };
+        let (from, now) = (context.caller.end, self.scheduler.now());
+        if now >= until {
+            return;
+        }
+        if self.net.is_cut(from, *to) || self.net.is_cut(*to, from) {
+            self.progresses_until.remove(&context.call);
+            return;
+        }
+        let input = match context.then {
+            Purpose::Driver(CallPurpose::Appended(node, ..) | CallPurpose::Pulled(node, _)) => {
+                Input::Transferring(node)
+            }
+            _ => Input::PageArriving,
+        };
+        if let Endpoint::Host(host) = from
+            && self.is_running(context.caller)
+            && self.paused_until(from).is_none()
+        {
+            self.with(host, |process, checks, now, _| process.take(now, input, checks));
+        }
+        self.scheduler.schedule(now + PROGRESS_INTERVAL, Due::Progress { context, until });
     }
 
     /// Returns the disk id of `node` according to the caller's directory.
@@ -176,7 +226,10 @@ impl World {
         request: Request,
     ) {
         let from = context.caller.end;
-        if self.net.is_cut(from, to) || self.net.generation(from, to) != generation {
+        if self.net.is_cut(from, to)
+            || self.net.is_deaf(to)
+            || self.net.generation(from, to) != generation
+        {
             return;
         }
         let (is_up, is_off) = match to {
@@ -262,10 +315,12 @@ impl World {
         let Some(context) = self.inbound.remove(&call) else { return };
         let to = context.caller.end;
         let generation = self.net.generation(from, to);
+        let time = self.transmit(&context, (from, to), response.replicated_bytes());
         for at in self.net.arrivals(self.scheduler.now(), from, to, &mut self.rng) {
             let context = context.clone();
             let response = response.clone();
-            self.scheduler.schedule(at, Due::Response { context, from, generation, response });
+            self.scheduler
+                .schedule(at + time, Due::Response { context, from, generation, response });
         }
     }
 
@@ -295,6 +350,12 @@ impl World {
     }
 
     pub(super) fn call_fails(&mut self, context: Context, to: Endpoint, failure: CommandError) {
+        if let Some(until) = self.progresses_until.remove(&context.call)
+            && failure == CommandError::TimedOut
+        {
+            let at = (until + Millis(CALL_MS)).max(self.scheduler.now());
+            return self.scheduler.schedule(at, Due::Fails { context, to, failure });
+        }
         if context.is_awaited && self.open.remove(&context.call).is_none() {
             return;
         }

@@ -158,6 +158,51 @@ impl World {
                 true
             }
             Fault::WallClockJump => self.jump_wall_clock(host),
+            Fault::CutOneWay
+            | Fault::CutTwoWay
+            | Fault::Isolate
+            | Fault::Ring
+            | Fault::Split
+            | Fault::Clog
+            | Fault::Reset
+            | Fault::SlowLink
+            | Fault::NarrowLink
+            | Fault::Deaf => self.inject_network_fault(fault, end),
+            Fault::SlowDisk | Fault::StallDisk | Fault::FailSync | Fault::FullDisk => {
+                self.inject_disk_fault(fault, host);
+                true
+            }
+            Fault::Stop => self.stop(host),
+            Fault::ServerKill
+            | Fault::ServerOutage
+            | Fault::ServerPause
+            | Fault::SlowServerDisk
+            | Fault::ServerWipe
+            | Fault::RemoveServer
+            | Fault::ServerCut => self.inject_server_fault(fault),
+            Fault::Disaster => self.prepare_disaster(host),
+            Fault::Join => self.join(),
+            Fault::HandOver => self.hand_over(host),
+            Fault::Operate => self.operate(),
+            Fault::SwapRelease => self.swap_release(host),
+            Fault::RollBackDisk => self.roll_back_disk(host),
+            Fault::Heal => {
+                self.net.heal();
+                true
+            }
+            Fault::MoveMachine => self.move_machine(host),
+            Fault::ReplaceMachine => self.replace_machine(host),
+            Fault::DamageRecord | Fault::DamageFingerprint => self.damage_memory(fault, host),
+            Fault::Amnesia => self.prepare_amnesia(host),
+            Fault::FlipLog | Fault::CorruptCheckpoint | Fault::RevertCheckpoint | Fault::Wipe => {
+                let power = self.rng.percent(50);
+                self.kill(host, power) && self.damage_disk(fault, host)
+            }
+        }
+    }
+
+    fn inject_network_fault(&mut self, fault: Fault, end: Endpoint) -> bool {
+        match fault {
             Fault::CutOneWay | Fault::CutTwoWay => {
                 let other = Endpoint::Host(self.random_host());
                 self.net.cut(end, other);
@@ -189,36 +234,18 @@ impl World {
                 self.net.slow(end, ms);
                 true
             }
-            Fault::SlowDisk | Fault::StallDisk | Fault::FailSync | Fault::FullDisk => {
-                self.inject_disk_fault(fault, host);
+            Fault::NarrowLink => {
+                let bytes_per_ms = self.rng.one_of(&[2, 20]);
+                self.net.narrow(end, bytes_per_ms);
                 true
             }
-            Fault::Stop => self.stop(host),
-            Fault::ServerKill
-            | Fault::ServerOutage
-            | Fault::ServerPause
-            | Fault::SlowServerDisk
-            | Fault::ServerWipe
-            | Fault::RemoveServer
-            | Fault::ServerCut => self.inject_server_fault(fault),
-            Fault::Disaster => self.prepare_disaster(host),
-            Fault::Join => self.join(),
-            Fault::HandOver => self.hand_over(host),
-            Fault::Operate => self.operate(),
-            Fault::SwapRelease => self.swap_release(host),
-            Fault::RollBackDisk => self.roll_back_disk(host),
-            Fault::Heal => {
-                self.net.heal();
+            Fault::Deaf => {
+                let server = Endpoint::ServerHost(self.random_server());
+                let deaf = self.rng.one_of(&[end, server]);
+                self.net.deafen(deaf);
                 true
             }
-            Fault::MoveMachine => self.move_machine(host),
-            Fault::ReplaceMachine => self.replace_machine(host),
-            Fault::DamageRecord | Fault::DamageFingerprint => self.damage_memory(fault, host),
-            Fault::Amnesia => self.prepare_amnesia(host),
-            Fault::FlipLog | Fault::CorruptCheckpoint | Fault::RevertCheckpoint | Fault::Wipe => {
-                let power = self.rng.percent(50);
-                self.kill(host, power) && self.damage_disk(fault, host)
-            }
+            _ => false,
         }
     }
 

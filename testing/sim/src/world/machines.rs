@@ -197,7 +197,13 @@ impl World {
                 process.beat();
             }
         });
+        let expiry_us = self.expiry_us;
         let it = self.host(host);
+        let begun =
+            it.process.as_mut().filter(|_| expiry_us > 0).map_or(0, Process::count_new_expiries);
+        if begun > 0 {
+            it.paused_until = Some(Moment(now.0 + begun * expiry_us));
+        }
         let local = it.clock.now(now);
         if it.process.as_ref().is_some_and(|process| process.driver.may_end(local)) {
             self.exited(host, "stopped as planned");
@@ -287,7 +293,6 @@ impl World {
         let caller = Caller { end, life: self.servers[&server_id].life };
         let timeout_ms = self.plan.settings.suspect_after_ms.0;
         let Some(process) = self.servers[&server_id].member() else { return };
-        let peer_timeout = process.campaign_timeout();
         self.checks.spec.server_stepped(process);
         for out in out {
             self.checks.trace.log(|| format!("    server{server_id} -> {out:?}"));
@@ -300,6 +305,8 @@ impl World {
                     self.answer(end, call, Response::RegistryMember(said));
                 }
                 ServerOut::Ask(ask, to, address, question) => {
+                    let member = self.servers[&server_id].member();
+                    let peer_timeout = member.expect("it is up").ask_timeout(ask);
                     let request = Request::RegistryMember(to, question);
                     self.call_registry_member(
                         caller,

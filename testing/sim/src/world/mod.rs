@@ -8,6 +8,8 @@
 //!    active, and all nodes and observers have the same state. Each client then reads every key once more, so that the
 //!    checkers see any lost change.
 //!
+//! Some seeds instead run one gray failure: see `gray`.
+//!
 //! The shard simulation embeds one such cluster for each shard, and has its own clients and phases: see `embedded`.
 
 mod calls;
@@ -15,6 +17,7 @@ mod clients;
 mod disasters;
 mod embedded;
 mod faults;
+mod gray;
 mod machines;
 mod majority;
 mod moves;
@@ -22,24 +25,20 @@ mod net;
 mod observers;
 mod operator;
 mod recovery;
+mod state;
 mod wrong_requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use quorate_coordinator::Core as Coordinator;
-use quorate_node::driver::{Driver, Input};
-use quorate_protocol::command::WatchScope;
-use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
+use quorate_node::driver::Input;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Index};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_server::core::state::State;
 use quorate_server::member::RegistryMember;
-use quorate_store::Store;
 
 use crate::check::{Checks, Violation};
 use crate::client::Client;
@@ -68,6 +67,8 @@ const SERVER_TICK_MS: u64 = 40;
 /// The time allowed for the cluster to recover after the last fault. A node that was evicted repeatedly waits up to 30
 /// s before it is admitted again.
 const HEALING_MS: u64 = 90_000;
+/// One seed in this many runs a gray failure.
+const GRAY_ONE_IN: u64 = 32;
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -91,6 +92,11 @@ pub(crate) enum Due {
         context: Context,
         to: Endpoint,
         failure: CommandError,
+    },
+    /// More bytes of a call have crossed a narrow link, and more follow until this time.
+    Progress {
+        context: Context,
+        until: Moment,
     },
     AskServer {
         caller: Caller,
@@ -193,6 +199,8 @@ pub(crate) struct World {
     pub(crate) figures: Figures,
     /// Whether all faults have ended.
     pub(crate) healed: bool,
+    /// The time that a coordinator needs to begin the expiry of one key.
+    expiry_us: u64,
     /// The newest applied entry when a node's data was last damaged.
     pub(crate) damaged: Option<EntryId>,
     /// The number of times that a node's data was damaged.
@@ -220,6 +228,8 @@ pub(crate) struct World {
     stamp: u64,
     /// The calls in flight whose callers wait for an outcome, each with its destination.
     open: BTreeMap<CallId, (Context, Endpoint)>,
+    /// The time until which each slow call makes progress, and so does not time out.
+    progresses_until: BTreeMap<CallId, Moment>,
     /// Delivered calls without a response yet.
     inbound: BTreeMap<CallId, Context>,
     /// The outcomes of the calls from outside that the embedding simulation has not taken yet.
@@ -247,7 +257,8 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
 impl World {
     fn new(seed: u64, is_traced: bool) -> Self {
         let mut rng = SeededRng::new(seed);
-        let plan = Plan::new(&mut rng);
+        let is_gray = seed.is_multiple_of(GRAY_ONE_IN);
+        let plan = if is_gray { Plan::calm(&mut rng) } else { Plan::new(&mut rng) };
         let mut trace = Trace::new(is_traced);
         trace.log(|| format!("seed {seed}: {plan:#?}"));
         let mut world = Self::start_machines(Moment(0), plan, rng, trace);
@@ -295,6 +306,7 @@ impl World {
             checks,
             figures: Figures::default(),
             healed: false,
+            expiry_us: 0,
             damaged: None,
             damages: 0,
             fingerprint_flipped_at: None,
@@ -310,6 +322,7 @@ impl World {
             next_call: 1,
             stamp: 0,
             open: BTreeMap::new(),
+            progresses_until: BTreeMap::new(),
             inbound: BTreeMap::new(),
             outside_outcomes: Vec::new(),
             failure: None,
@@ -332,6 +345,9 @@ impl World {
 
     /// Runs all phases. Returns the first violation.
     fn run(&mut self) -> Option<Violation> {
+        if self.plan.faults.is_empty() {
+            return self.run_gray().err();
+        }
         let faults_end = Moment(0) + Millis(self.plan.faults_ms);
         if let Some(wrong) = self.run_until(faults_end, |_| false) {
             return Some(wrong);
@@ -418,6 +434,7 @@ impl World {
                 self.response_arrives(context, from, generation, response);
             }
             Due::Fails { context, to, failure } => self.call_fails(context, to, failure),
+            Due::Progress { context, until } => self.call_progresses(context, until),
             Due::AskServer { caller, request, then } => {
                 if self.is_running(caller) {
                     self.call_server(caller, request, then);
@@ -512,120 +529,5 @@ impl World {
                 then(self);
             }
         }
-    }
-
-    // The state of the cluster.
-
-    /// The newest entry that any node has applied.
-    pub(crate) fn frontier(&self) -> EntryId {
-        self.drivers().map(|driver| driver.node().replica().applied()).max().unwrap_or_default()
-    }
-
-    pub(crate) fn drivers(&self) -> impl Iterator<Item = &Driver> {
-        self.hosts.values().filter_map(|host| host.process.as_ref()).map(|it| &it.driver)
-    }
-
-    /// Returns the registry state of the leading server. If several servers believe that they lead, uses the server
-    /// with the newest ballot.
-    pub(crate) fn registry(&self) -> Option<&State> {
-        let leading = self.servers.values().filter(|server| server.state().is_some());
-        let newest =
-            |server: &&Server| server.member().map(|server_id| server_id.record().promised);
-        leading.max_by_key(newest)?.state()
-    }
-
-    /// Returns whether every server is a registry member and has the newest state on disk.
-    pub(crate) fn may_wipe_server(&self) -> bool {
-        self.registry_is_whole() && self.up_to_date_servers() == self.servers.len()
-    }
-
-    /// Returns whether a majority of the servers has the newest registry state on disk. Until then, that state can
-    /// still be lost.
-    pub(crate) fn registry_is_durable(&self) -> bool {
-        self.up_to_date_servers() > self.servers.len() / 2
-    }
-
-    fn up_to_date_servers(&self) -> usize {
-        let newest =
-            self.servers.values().filter_map(|it| Some(it.member()?.record().step())).max();
-        self.servers.values().filter(|it| Some(it.on_disk()) == newest).count()
-    }
-
-    /// Returns whether every server is a registry member.
-    fn registry_is_whole(&self) -> bool {
-        self.registry().is_some_and(|state| {
-            let has = |server: &Server| {
-                server.member().is_some_and(|server_id| {
-                    state.registry_members.contains_key(&server_id.record().disk_id)
-                })
-            };
-            state.registry_members.len() == self.servers.len() && self.servers.values().all(has)
-        })
-    }
-
-    /// Returns whether every node is a member, a coordinator is active, and all nodes and observers have applied the
-    /// whole log.
-    fn is_whole(&self) -> bool {
-        let Some(view) = self.registry().and_then(|state| state.active.as_ref()) else {
-            return false;
-        };
-        let node_of = |driver: &Driver| driver.node().node();
-        let coordinator = self.drivers().find(|it| node_of(it) == Some(view.coordinator));
-        let Some(coordinator) = coordinator else { return false };
-        let tail = coordinator.node().replica().epochs().last();
-        coordinator.coordinator().is_some_and(Coordinator::is_serving)
-            && view.members.len() == self.hosts.len()
-            && self.registry_is_whole()
-            && self.registry().is_some_and(|it| it.directory.values().all(|known| !known.removed))
-            && self.drivers().count() == self.hosts.len()
-            && self.drivers().all(|driver| {
-                node_of(driver).is_some_and(|node| view.members.contains(node))
-                    && driver.node().replica().epochs().last() == tail
-                    && driver.store().is_some_and(|it| it.applied() == tail && !it.is_damaged())
-            })
-            && self.observers.values().all(|observer| {
-                let current = observer.driver.as_ref().filter(|it| !it.is_behind());
-                current.is_some_and(|it| it.store().applied() == tail)
-            })
-    }
-
-    /// Checks that all nodes and observers have the same keys, history and leases.
-    fn compare_states(&mut self) {
-        let state = |store: &Store| {
-            let all = Range::all();
-            let everything = Txn::of([Operation::Get(Get::of(all.clone()))]);
-            let oldest = WatchPosition { revision: store.oldest(), changes: 0 };
-            let changes = store.changes_after(oldest, (&all, WatchScope::Events), usize::MAX);
-            let leases: Vec<_> = store.leases().map(|(id, it)| (id, it.replicated())).collect();
-            let state = (store.read(&everything), changes, leases);
-            // These reads may be the first to notice damage. A damaged store answers no client, so skip it.
-            (!store.is_damaged()).then_some(state)
-        };
-        let observed = self.observers.values().filter_map(|it| Some(it.driver.as_ref()?.store()));
-        let mut states = self.drivers().filter_map(Driver::store).chain(observed).filter_map(state);
-        let Some(first) = states.next() else { return };
-        if let Some(other) = states.find(|other| *other != first) {
-            drop(states);
-            self.report_failure(format!("final states differ: {first:?} and {other:?}"));
-        }
-    }
-
-    pub(crate) fn describe(&self) -> String {
-        let state = self.registry();
-        let view = state.and_then(|state| state.active.as_ref()).map(ToString::to_string);
-        let proposed = state.and_then(|state| state.proposed.as_ref());
-        let mut lines =
-            vec![format!("active {view:?} proposed {:?}", proposed.map(|it| it.view.to_string()))];
-        for host in self.hosts.values() {
-            lines.push(match &host.process {
-                Some(process) => process.describe(),
-                None => format!("{} is down", host.address),
-            });
-        }
-        for server in self.servers.values() {
-            lines.push(server.describe());
-        }
-        lines.extend(self.observers.values().map(Observer::describe));
-        lines.join("\n  ")
     }
 }

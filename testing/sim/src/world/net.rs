@@ -21,6 +21,12 @@ pub(crate) struct Net {
     clogs: BTreeMap<(Endpoint, Endpoint), Moment>,
     /// Additional latency of everything that a machine sends or receives.
     slow_ms: BTreeMap<Endpoint, u64>,
+    /// The processes that accept no connections.
+    deaf: BTreeSet<Endpoint>,
+    /// The bandwidth of the machines that have a narrow link.
+    bytes_per_ms: BTreeMap<Endpoint, u64>,
+    /// The time at which each narrow link has carried all that was sent.
+    busy_until: BTreeMap<(Endpoint, Endpoint), Moment>,
     last_arrival: BTreeMap<(Endpoint, Endpoint), Moment>,
     /// The number of times that the connections between two machines were reset.
     resets: BTreeMap<(Endpoint, Endpoint), u64>,
@@ -34,6 +40,9 @@ impl Net {
             cuts: BTreeSet::new(),
             clogs: BTreeMap::new(),
             slow_ms: BTreeMap::new(),
+            deaf: BTreeSet::new(),
+            bytes_per_ms: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
             resets: BTreeMap::new(),
         }
@@ -53,7 +62,36 @@ impl Net {
         self.slow_ms.insert(end, ms);
     }
 
+    pub(crate) fn deafen(&mut self, end: Endpoint) {
+        self.deaf.insert(end);
+    }
+
+    pub(crate) fn is_deaf(&self, end: Endpoint) -> bool {
+        self.deaf.contains(&end)
+    }
+
+    pub(crate) fn narrow(&mut self, end: Endpoint, bytes_per_ms: u64) {
+        self.bytes_per_ms.insert(end, bytes_per_ms);
+    }
+
+    /// Queues a message of this size on a narrow link, and returns how long it takes until its last byte is sent.
+    pub(crate) fn transmit(
+        &mut self,
+        now: Moment,
+        link: (Endpoint, Endpoint),
+        bytes: usize,
+    ) -> Millis {
+        let rates = [link.0, link.1].into_iter().filter_map(|end| self.bytes_per_ms.get(&end));
+        let Some(rate) = rates.min() else { return Millis(0) };
+        let busy_until = self.busy_until.entry(link).or_default();
+        *busy_until = now.max(*busy_until) + Millis(bytes as u64 / rate);
+        busy_until.since(now)
+    }
+
     pub(crate) fn heal(&mut self) {
+        self.deaf.clear();
+        self.bytes_per_ms.clear();
+        self.busy_until.clear();
         self.cuts.clear();
         self.clogs.clear();
         self.slow_ms.clear();
