@@ -37,7 +37,7 @@ jobs:
           - seeds-mqtt seeds-ledger seeds-sites seeds-archive properties
           - power releases costs attacks crowds
           - watches comparison sites shards api
-          - network upgrade boot floating
+          - network gray upgrade boot floating
           - clients devices perfetto
           - archive
           - audit release containers

@@ -25,7 +25,7 @@ fn words(file: &str, pattern: &str) -> BTreeSet<String> {
 #[test]
 fn a_change_of_the_coordinator_needs_the_simulations_and_no_deployment() {
     let needed = parts(&["coordinator/src/round.rs", "CHANGELOG.md"]);
-    assert_eq!(Vec::from_iter(needed), ["mutants", "network", "seeds", "seeds-shards"]);
+    assert_eq!(Vec::from_iter(needed), ["gray", "mutants", "network", "seeds", "seeds-shards"]);
 }
 
 #[test]
