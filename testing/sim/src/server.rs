@@ -54,6 +54,8 @@ pub(crate) struct Server {
 /// An effect of a registry member, for the world to execute.
 #[derive(Debug)]
 pub(crate) enum ServerOut {
+    /// The record in memory has changed. It can change again in the same step.
+    Changed(Box<Record>),
     Effect(CoreEffect),
     Answer(CallId, Box<RegistryResponse>),
     Say(CallId, Box<PeerResponse>),
@@ -287,6 +289,7 @@ impl Server {
         for effect in effects {
             match effect {
                 Effect::Save(ticket, record) => {
+                    out.push(ServerOut::Changed(record.clone()));
                     if self.writing.is_none() {
                         self.writing = Some((ticket, record));
                         out.push(ServerOut::DiskBusy);

@@ -287,16 +287,22 @@ impl World {
         }
     }
 
-    pub(super) fn carry_out_server(&mut self, server_id: u32, out: Vec<ServerOut>) {
+    pub(super) fn carry_out_server(&mut self, server_id: u32, mut out: Vec<ServerOut>) {
         use quorate_server::core::effect::Effect;
         let end = Endpoint::ServerHost(server_id);
         let caller = Caller { end, life: self.servers[&server_id].life };
         let timeout_ms = self.plan.settings.suspect_after_ms.0;
         let Some(process) = self.servers[&server_id].member() else { return };
+        out.retain(|it| {
+            let ServerOut::Changed(record) = it else { return true };
+            self.checks.spec.server_changed(record);
+            false
+        });
         self.checks.spec.server_stepped(process);
         for out in out {
             self.checks.trace.log(|| format!("    server{server_id} -> {out:?}"));
             match out {
+                ServerOut::Changed(_) => unreachable!("the specification has taken it"),
                 ServerOut::Answer(call, answer) => {
                     self.checks.spec.server_answered(&answer);
                     self.answer(end, call, Response::Registry(answer));

@@ -58,9 +58,13 @@ impl Spec {
         self.servers.started(record);
     }
 
+    pub(crate) fn server_changed(&mut self, record: &Record) {
+        self.check(|spec| spec.servers.stepped(record));
+    }
+
     /// Called after each event of a server.
     pub(crate) fn server_stepped(&mut self, member: &RegistryMember) {
-        self.check(|spec| spec.servers.stepped(member.record()));
+        self.server_changed(member.record());
         if let Some(core) = member.core() {
             self.registry.observe(member.record().step(), core.state());
         }
