@@ -336,6 +336,7 @@ impl Clients {
             log_write_us: meter.recent_log_write_us(),
             tick_delay_us: meter.recent_tick_delay_us(),
             round_trips: meter.best_round_trips(),
+            late_shares: meter.late_shares(),
             is_drained: host.is_drained(),
             member_times: meter.best_member_times(),
             cannot_forward: host.cannot_forward(),

@@ -12,6 +12,10 @@ use quorate_protocol::units::size;
 /// The disk space that should remain free beside a full log and another checkpoint.
 const DISK_FREE_MIN: u64 = 1 << 30;
 
+/// A link counts as poor above the first share of late heartbeats, and as good below the second.
+const LATE_SHARE_POOR: f32 = 0.25;
+const LATE_SHARE_GOOD: f32 = 0.05;
+
 /// The remedy if leases, and not keys, fill the store.
 const FEWER_LEASES: &str = "leases use most of the memory, so deleting keys will not help; stop the \
     client that creates them, and let them expire, or raise state_bytes_max; with access control, \
@@ -28,6 +32,8 @@ pub(super) struct Facts {
     pub(super) tick_delay_us: Option<u64>,
     /// The shortest recent round trip to each node.
     pub(super) round_trips: Vec<(NodeId, Duration)>,
+    /// The share of each node's recent answers to heartbeats that were late.
+    pub(super) late_shares: Vec<(NodeId, f32)>,
     pub(super) is_drained: bool,
     /// For the coordinator, the shortest recent time in which each member acknowledged a batch.
     pub(super) member_times: Vec<(NodeId, Duration)>,
@@ -55,11 +61,12 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
     // Without processor time, writes take long on any disk.
     let slow = short_of_processor(settings, facts).or_else(|| slow_disk(settings, facts));
     let drained = facts.is_drained.then(|| kinds::MACHINE_DRAINED.found("the machine was drained"));
+    let network = slow_network(status, settings, facts).or_else(|| lossy_network(status, facts));
     let disk = [slow, low_disk(status, settings, facts)];
     [suspended.or_else(|| standing(status, facts)), displaced, differing, store(status)]
         .into_iter()
         .chain(disk)
-        .chain([slow_members(settings, facts), slow_network(status, settings, facts), drained])
+        .chain([slow_members(settings, facts), network, drained])
         .flatten()
         .collect()
 }
@@ -141,6 +148,19 @@ fn slow_network(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Opti
     Some(kinds::NETWORK_SLOW.found(what).remedy(remedy))
 }
 
+fn lossy_network(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
+    let &(other, share) = facts.late_shares.iter().max_by(|one, next| one.1.total_cmp(&next.1))?;
+    // If no link of this node is good, this node is the cause.
+    let has_good_link = facts.late_shares.iter().any(|(_, share)| *share < LATE_SHARE_GOOD);
+    let (cause, peer) = if has_good_link { (other, status.node?) } else { (status.node?, other) };
+    (share > LATE_SHARE_POOR).then(|| {
+        kinds::MACHINE_CUT_OFF.found(format!(
+            "{cause} loses packets or pauses: {:.0}% of the heartbeats between it and {peer} are late",
+            share * 100.0
+        ))
+    })
+}
+
 fn slow_members(settings: &Settings, facts: &Facts) -> Option<Finding> {
     let slow =
         facts.member_times.iter().filter(|(_, took)| *took * 4 > settings.suspect_after_ms.into());
@@ -216,6 +236,12 @@ mod tests {
                         (Some(NodeId(1)), vec![(NodeId(2), Duration::from_millis(600))]);
                 },
                 "network_slow",
+            ),
+            (
+                |it, facts| {
+                    (it.node, facts.late_shares) = (Some(NodeId(1)), vec![(NodeId(2), 0.5)]);
+                },
+                "machine_cut_off",
             ),
             (|_, facts| facts.disk_free_bytes = Some(1 << 30), "disk_low"),
         ];

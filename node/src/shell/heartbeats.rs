@@ -46,6 +46,11 @@ const TIMEOUT_SUSPECTS: u32 = 2;
 static PADDING: [u8; 1_500] = [0; 1_500];
 const PADDING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// TCP repeats a lost packet after 200 ms at the earliest.
+const LATE_AFTER: Duration = Duration::from_millis(150);
+const LATE_SAMPLES: f32 = 32.0;
+const USUAL_RISE: Duration = Duration::from_millis(5);
+
 /// The delay before reconnecting after a connection broke. If the peer is exiting, it has closed its port by then, so
 /// the reconnect is refused.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -64,7 +69,26 @@ struct HeardBeat {
     /// The arrival time, or `None` once the core thread has taken the heartbeat.
     came_at: Option<Instant>,
     /// The round trip of the newest answer that the core thread has not taken.
-    round_trip: Option<Duration>,
+    round_trip: Option<RoundTrip>,
+}
+
+/// The time of a heartbeat's call, and how it compares with the earlier ones to that node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RoundTrip {
+    pub(crate) time: Duration,
+    /// The shortest recent time. It rises slowly, in case the path has become longer.
+    usual: Option<Duration>,
+    /// The share of the recent answers that took so much longer that a packet was probably sent again.
+    pub(crate) late_share: f32,
+}
+
+impl RoundTrip {
+    fn next(self, time: Duration) -> Self {
+        let usual = self.usual.map_or(time, |usual| time.min(usual + USUAL_RISE));
+        let is_late = f32::from(time > usual + LATE_AFTER);
+        let late_share = self.late_share + (is_late - self.late_share) / LATE_SAMPLES;
+        Self { time, usual: Some(usual), late_share }
+    }
 }
 
 /// The newest heartbeat of a node, for the core thread.
@@ -72,7 +96,7 @@ pub(crate) struct NewBeat {
     pub(crate) beat: Beat,
     pub(crate) came_at: Instant,
     /// Set if the node has answered a call since the previous heartbeat was taken.
-    pub(crate) round_trip: Option<Duration>,
+    pub(crate) round_trip: Option<RoundTrip>,
 }
 
 impl NewBeat {
@@ -155,7 +179,7 @@ impl SharedBeats {
     }
 
     /// Records a heartbeat. `round_trip` is set for an answer.
-    fn hear(&self, beat: Beat, round_trip: Option<Duration>) {
+    fn hear(&self, beat: Beat, round_trip: Option<RoundTrip>) {
         let last = self.heard.get(&beat.node).map(|last| (last.beat != beat, last.round_trip));
         let (is_news, earlier) = last.unwrap_or((true, None));
         let round_trip = round_trip.or(earlier);
@@ -273,6 +297,7 @@ async fn call(
     let mut pads_from = next_at;
     let mut is_hurried = false;
     let mut may_hurry = false;
+    let mut round_trip = RoundTrip::default();
     loop {
         tokio::select! {
             () = sleep_until(next_at.into()) => {
@@ -299,7 +324,8 @@ async fn call(
                     if is_padded {
                         pads_from = Instant::now() + PADDING_INTERVAL;
                     }
-                    beats.hear(theirs, Some(sent_at.elapsed()));
+                    round_trip = round_trip.next(sent_at.elapsed());
+                    beats.hear(theirs, Some(round_trip));
                 }
                 Err(CallError::NotSent(ConnectError::NoListener { .. })) => {
                     inbox.drive(Input::Heard(Event::RefusedBy(node)));

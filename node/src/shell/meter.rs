@@ -14,6 +14,7 @@ use quorate_store::Store;
 use quorate_transport::Traced as _;
 use quorate_transport::admission::limits::limits;
 
+use super::heartbeats::RoundTrip;
 use crate::core::event::Ticket;
 
 /// The maximum number of batches, and of log writes, that are tracked at a time.
@@ -82,7 +83,7 @@ pub(super) struct Meter {
     tick_delays: Histogram,
     recent_ticks: Recent,
     /// The round trips of the last heartbeats to each node, newest first, each with the time of its end.
-    round_trips: BTreeMap<NodeId, VecDeque<(Instant, Duration)>>,
+    round_trips: BTreeMap<NodeId, VecDeque<(Instant, RoundTrip)>>,
 }
 
 /// A histogram at the last two times that its recent values were set aside, and the later of those times.
@@ -128,10 +129,17 @@ impl Meter {
         self.recent_ticks.p99_us(&self.tick_delays)
     }
 
-    pub(super) fn note_round_trip(&mut self, node: NodeId, time: Duration) {
+    pub(super) fn note_round_trip(&mut self, node: NodeId, round_trip: RoundTrip) {
         let times = self.round_trips.entry(node).or_default();
         times.truncate(MEMBER_SAMPLES - 1);
-        times.push_front((Instant::now(), time));
+        times.push_front((Instant::now(), round_trip));
+    }
+
+    /// Returns the share of each node's recent answers that were late.
+    pub(super) fn late_shares(&self) -> Vec<(NodeId, f32)> {
+        let newest = self.round_trips.iter().map(|(node, times)| (*node, times[0]));
+        let recent = newest.filter(|(_, (at, _))| at.elapsed() < ROUND_TRIP_LASTS);
+        recent.map(|(node, (_, it))| (node, it.late_share)).collect()
     }
 
     /// Returns the shortest recent round trip to each node. A pause of a process affects only some round trips.
@@ -139,7 +147,7 @@ impl Meter {
         self.round_trips.retain(|_, times| times[0].0.elapsed() < ROUND_TRIP_LASTS);
         let measured = self.round_trips.iter().filter(|(_, times)| times.len() == MEMBER_SAMPLES);
         let best = measured
-            .filter_map(|(node, times)| Some((*node, times.iter().map(|(_, time)| *time).min()?)));
+            .filter_map(|(node, times)| Some((*node, times.iter().map(|(_, it)| it.time).min()?)));
         best.collect()
     }
 

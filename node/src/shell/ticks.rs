@@ -29,8 +29,8 @@ impl Node {
     pub(super) fn take_beats(&mut self) {
         for new in self.heartbeats.beats.take_heard() {
             let at = self.shell.at(new.came_at).max(self.driver.now());
-            if let Some(time) = new.round_trip {
-                self.shell.timeline.meter.note_round_trip(new.beat.node, time);
+            if let Some(round_trip) = new.round_trip {
+                self.shell.timeline.meter.note_round_trip(new.beat.node, round_trip);
             }
             let input = driver::Input::Heard(new.into_event());
             self.driver.take(at, input, &mut self.shell.timeline);
