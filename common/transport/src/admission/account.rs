@@ -9,15 +9,20 @@ use std::time::Duration;
 
 use quorate_protocol::access::{Name, Principal};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::budget::{Budget, Held, PerKey};
 use super::limits::{
     ASSURED_UPLOAD_BYTES, GATEWAY_REQUEST_BYTES, Limits, RESERVE_BYTES, USER_IN_FLIGHT_MAX, limits,
 };
 use super::owner::SourceAddress;
+use crate::sync::Mutex;
 
 /// The interval at which the first waiting response of an account looks for room.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// One long upload begins in this interval even without room, because those that hold the room may be stalled.
+const LONG_UPLOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether a request may use the whole reserve of its account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +45,8 @@ pub struct Account {
     uploads: Room,
     /// The account's part of the process's room for the longest bodies.
     long_uploads: Room,
+    /// When the process last admitted such a body.
+    long_upload_at: Arc<Mutex<Instant>>,
     /// Responses that are being built, or that the client has not read.
     pub responses: Arc<Budget>,
     /// The room in `responses` for the changes that watches send, which is at most half of it.
@@ -106,6 +113,9 @@ impl Room {
     }
 }
 
+/// The process's room for the longest bodies, and when it last admitted one.
+type LongUploads = (Arc<Budget>, Arc<Mutex<Instant>>);
+
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
     Source(SourceAddress),
@@ -120,7 +130,7 @@ pub struct Accounts {
     all: PerKey<Holder, Account>,
     clients: Arc<Budget>,
     reserves: Arc<Budget>,
-    long_uploads: Arc<Budget>,
+    long_uploads: LongUploads,
     /// The account that the sources divide.
     unauthenticated: Account,
     /// The refusals that clients have not read. They cannot be charged to an account, which had no room.
@@ -139,7 +149,8 @@ impl Accounts {
     pub fn new(limits: Limits) -> Self {
         let clients = Arc::new(Budget::new(limits.client_bytes));
         let reserves = Arc::new(Budget::new(limits.reserve_bytes));
-        let long_uploads = Arc::new(Budget::new(limits.client_bytes / 4));
+        let long_uploads =
+            (Arc::new(Budget::new(limits.client_bytes / 4)), Arc::new(Mutex::new(Instant::now())));
         let parts = [(); 3].map(|()| clients.part(limits.user_bytes));
         Self {
             limits,
@@ -186,7 +197,7 @@ impl Account {
     fn new(
         parts: [Arc<Budget>; 3],
         reserve: Arc<Budget>,
-        long_uploads: &Arc<Budget>,
+        (long_uploads, long_upload_at): &LongUploads,
         limits: &Limits,
     ) -> Self {
         let [requests, responses, running] = parts;
@@ -195,6 +206,7 @@ impl Account {
             changes: requests.part(usize::MAX),
             uploads: Room::of(requests.part(usize::MAX)),
             long_uploads: Room::of(long_uploads.part(usize::MAX)),
+            long_upload_at: Arc::clone(long_upload_at),
             watches: Room::of(responses.part(usize::MAX)),
             answers: Room::of(Arc::clone(&responses)),
             requests,
@@ -223,8 +235,10 @@ impl Account {
 
     fn hold_in(&self, budget: &Arc<Budget>, bytes: usize, urgency: Urgency) -> Option<Held> {
         budget.try_hold(bytes).or_else(|| {
-            // If the account itself holds little, other accounts have exhausted the process.
-            let holds_little = budget.held() + self.reserve.held() + bytes <= RESERVE_BYTES / 2;
+            // If the account itself holds little beside one upload, other accounts have exhausted the process.
+            let upload = self.uploads.budget.held().min(ASSURED_UPLOAD_BYTES);
+            let held = budget.held().saturating_sub(upload) + self.reserve.held();
+            let holds_little = held + bytes <= RESERVE_BYTES / 2;
             let may_use_reserve = urgency == Urgency::Urgent || holds_little;
             may_use_reserve.then(|| self.reserve.try_hold(bytes))?
         })
@@ -236,9 +250,12 @@ impl Account {
         let mut long = budget.hold(0);
         if bytes > ASSURED_UPLOAD_BYTES {
             let _first = queue.lock().await;
-            while !long.grow_to(bytes) {
+            while !long.grow_to(bytes)
+                && self.long_upload_at.lock().elapsed() < LONG_UPLOAD_INTERVAL
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            *self.long_upload_at.lock() = Instant::now();
         }
         (self.uploads.reserve(bytes).await, long)
     }
@@ -322,6 +339,24 @@ mod tests {
 
     fn fill(account: &Account) -> Vec<Held> {
         std::iter::from_fn(|| account.admit(REQUEST, Urgency::Ordinary)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_uploads_only_delay_a_long_upload_of_another_user() {
+        let accounts = small();
+        let [ann, bob, cyd] = ["ann", "bob", "cyd"].map(|name| user(&accounts, name));
+        let _stalled = (ann.reserve_upload(15 << 20).await, bob.reserve_upload(15 << 20).await);
+        let waiting = tokio::time::timeout(2 * LONG_UPLOAD_INTERVAL, cyd.reserve_upload(15 << 20));
+        assert!(waiting.await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn an_upload_does_not_cost_its_user_the_reserve() {
+        let accounts = small();
+        let ann = user(&accounts, "ann");
+        let _upload = ann.reserve_upload(1 << 20).await;
+        let _others = accounts.clients.hold(usize::MAX / 2);
+        assert!(ann.admit(REQUEST, Urgency::Ordinary).is_some());
     }
 
     #[test]
