@@ -128,7 +128,7 @@ impl FailureDetector {
         self.peers.get(&node).map(|peer| now.since(peer.heard_at))
     }
 
-    /// Returns the time since this node heard from a majority of these members, counting itself.
+    /// Returns the time since this node heard from a majority of these members, counting itself. Calls without answers do not count.
     pub(super) fn since_majority(
         &self,
         now: Moment,
@@ -136,7 +136,10 @@ impl FailureDetector {
         members: &Members,
     ) -> Option<Millis> {
         let others = members.iter().filter(|node| *node != me);
-        let mut ago: Vec<_> = others.filter_map(|node| self.heard_ago(now, node)).collect();
+        let answered_ago = |node| {
+            Some(Millis(self.heard_ago(now, node)?.0 + self.peers.get(&node)?.unanswered_for.0))
+        };
+        let mut ago: Vec<_> = others.filter_map(answered_ago).collect();
         ago.sort_unstable();
         match members.write_quorum() - usize::from(members.contains(me)) {
             0 => Some(Millis(0)),

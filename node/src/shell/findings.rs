@@ -14,7 +14,7 @@ const DISK_FREE_MIN: u64 = 1 << 30;
 
 /// A link counts as poor above the first share of late heartbeats, and as good below the second.
 const LATE_SHARE_POOR: f32 = 0.25;
-const LATE_SHARE_GOOD: f32 = 0.05;
+const LATE_SHARE_GOOD: f32 = 0.12;
 
 /// The remedy if leases, and not keys, fill the store.
 const FEWER_LEASES: &str = "leases use most of the memory, so deleting keys will not help; stop the \
@@ -151,7 +151,9 @@ fn slow_network(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Opti
 fn lossy_network(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
     let &(other, share) = facts.late_shares.iter().max_by(|one, next| one.1.total_cmp(&next.1))?;
     // If no link of this node is good, this node is the cause.
-    let has_good_link = facts.late_shares.iter().any(|(_, share)| *share < LATE_SHARE_GOOD);
+    let is_good =
+        |(node, share): &(NodeId, f32)| *share < LATE_SHARE_GOOD && !status.suspects.contains(node);
+    let has_good_link = facts.late_shares.iter().any(is_good);
     let (cause, peer) = if has_good_link { (other, status.node?) } else { (status.node?, other) };
     (share > LATE_SHARE_POOR).then(|| {
         kinds::MACHINE_CUT_OFF.found(format!(
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 18] = [
+        let table: [(Change, &str); 19] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));

@@ -49,6 +49,8 @@ const PADDING_INTERVAL: Duration = Duration::from_secs(1);
 /// TCP repeats a lost packet after 200 ms at the earliest.
 const LATE_AFTER: Duration = Duration::from_millis(150);
 const LATE_SAMPLES: f32 = 32.0;
+/// A failed call makes a link doubtful, but not poor, because an outage that has ended says little about it.
+const LATE_SHARE_AFTER_FAILURE: f32 = 0.2;
 const USUAL_RISE: Duration = Duration::from_millis(5);
 
 /// The delay before reconnecting after a connection broke. If the peer is exiting, it has closed its port by then, so
@@ -330,7 +332,7 @@ async fn call(
                 Err(CallError::NotSent(ConnectError::NoListener { .. })) => {
                     inbox.drive(Input::Heard(Event::RefusedBy(node)));
                 }
-                Err(_) => {}
+                Err(_) => round_trip.late_share = round_trip.late_share.max(LATE_SHARE_AFTER_FAILURE),
             },
             // Call again promptly, to see whether the address refuses a new connection.
             () = link.broken(), if may_hurry && !is_hurried => {

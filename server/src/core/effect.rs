@@ -18,7 +18,7 @@ pub enum Effect {
     /// Respond to a call. The state that the response depends on is already durable.
     Reply(CallId, Box<RegistryResponse>),
     /// Ask each of these nodes, at its address, for its identity and position. Send one `SurveyAnswer`
-    /// for each, after `suspect_after` at the latest. A survey reveals no decision, so it does not wait
+    /// for each, after `RegistryMember::node_timeout` at the latest. A survey reveals no decision, so it does not wait
     /// for the disk.
     Survey(SurveyId, Vec<(NodeId, String)>),
     /// Appoint the node at this address as coordinator, then send `AppointAnswer`. The proposal is already durable.

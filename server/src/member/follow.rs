@@ -175,6 +175,13 @@ impl RegistryMember {
             .max(waited.unwrap_or_default().min(self.settings().unreachable_after()))
     }
 
+    /// Returns the timeout of a call to a node. The nodes are probably as far away as the other servers.
+    #[must_use]
+    pub fn node_timeout(&self) -> Millis {
+        let distances = self.peers.values().map(|peer| peer.usual_silence(self.settings()));
+        distances.fold(self.suspect_after(), Millis::max)
+    }
+
     /// Whether this ballot can be genuine: see [`BALLOTS_AHEAD_MAX`].
     pub(super) fn is_plausible(&self, ballot: Ballot) -> bool {
         ballot.number <= self.highest_ballot.number.saturating_add(BALLOTS_AHEAD_MAX)

@@ -532,8 +532,7 @@ impl Shell {
     }
 
     fn act_for_core(&mut self, effect: CoreEffect) {
-        // The timeout for a node's response.
-        let timeout = Duration::from(self.member.settings().suspect_after_ms);
+        let timeout = Duration::from(self.member.node_timeout());
         match effect {
             CoreEffect::Survey(id, nodes) => {
                 for (node, address) in nodes {

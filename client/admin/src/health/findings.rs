@@ -130,6 +130,11 @@ impl Health {
             (*node, Vec::from_iter(others.map(|(other, _)| other.to_string())))
         };
         let (node, others) = running.iter().map(lost_by).max_by_key(|(_, others)| others.len())?;
+        // One broken link does not show which end is at fault. The nodes' own findings compare all their links.
+        let mut reported = running.iter().flat_map(|(_, status)| &status.findings);
+        if others.len() == 1 && reported.any(|it| it.is(&kinds::MACHINE_CUT_OFF)) {
+            return None;
+        }
         let what =
             format!("{node} is running, but calls between it and {} fail", others.join(" and "));
         (!others.is_empty()).then(|| kinds::MACHINE_CUT_OFF.found(what))
