@@ -447,7 +447,7 @@ mod tests {
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via observer shard into replaces name \
+                            status resend position-key via observer shard into replaces name \
                             dry-run batches missing-only check check-interval also keep \
                             connections sessions subscriptions quota purge prune off partial save drop-outdated \
                             delete-retired all-shards-lost to-etcd overwrite";

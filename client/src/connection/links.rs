@@ -145,6 +145,12 @@ impl Links {
         self.waits_for_transfers.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether a long request or response has made progress since the previous call.
+    #[must_use]
+    pub fn take_progress(&self) -> bool {
+        self.processes.lock().values().filter(|it| it.node.take_progress()).count() > 0
+    }
+
     /// Makes one attempt of a request.
     pub(super) async fn call(
         &self,

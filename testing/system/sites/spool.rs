@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 
 use quorate_admin::json::take_bytes;
-use quorate_harness::{Fleet, stderr, wait_until};
+use quorate_harness::{Fleet, SmallDisk, stderr, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
@@ -289,6 +289,64 @@ fn an_invalid_line_is_set_aside_and_the_others_are_published() {
     let refused = fs::read_to_string(fleet.dir().join("a/refused")).unwrap();
     let refused = refused.lines().map(|line| serde_json::from_str::<Json>(line).unwrap());
     assert_eq!(Vec::from_iter(refused.map(|it| it["value"].clone())), ["no!", &long]);
+}
+
+#[test]
+fn a_wrong_setting_loses_no_line() {
+    let fleet = Fleet::founded(1);
+    let line = |number| format!("{number:0>50000}\n");
+    let set_limit = |limit, is_refused| {
+        fleet.run_ok(&["settings", "set", "value_bytes_max", limit]);
+        let write = || fleet.run(&["write", "k", &line(0)]).status.success();
+        wait_until("the limit holds", || write() != is_refused);
+    };
+    set_limit("1KiB", true);
+    let mut device = Device::start(&fleet, "a", &QUICK);
+    device.write(String::from_iter((1..=60).map(line)));
+    device.wait_for_log("has no room for it");
+    device.wait_for(60, 39);
+    assert_eq!(device.status()["refused"], 21);
+    let resend = ["spool", "--dir", "a", "--resend"];
+    assert!(
+        stderr(&fleet.run(&resend)).contains("but not 21; line 1 of that file is still refused")
+    );
+
+    set_limit("1MiB", false);
+    device.wait_for(60, 0);
+    fleet.run_ok(&resend);
+    let mut events = events(&fleet, 1);
+    events.sort_by_key(|it| it["device_time"].to_string());
+    let numbers = events.iter().map(|it| it["value"].as_str().unwrap().parse::<u64>().unwrap());
+    assert_eq!(Vec::from_iter(numbers), Vec::from_iter(1..=60));
+}
+
+#[test]
+fn on_a_full_disk_a_spool_waits_or_drops_its_oldest_lines() {
+    let mut fleet = Fleet::new(1);
+    let line = |number| format!("{number:0>30000}\n");
+    let disks = ["waits", "drops"].map(|name| {
+        let disk = SmallDisk::mount(3);
+        std::os::unix::fs::symlink(disk.path(), fleet.dir().join(name)).unwrap();
+        disk
+    });
+    let mut drops = Device::start(&fleet, "drops", &["--when-full", "drop-oldest"]);
+    drops.write(String::from_iter((1..=200).map(line)));
+    wait_until("all lines are read", || drops.status()["read"] == 200);
+    drops.wait_for_log("the disk is full");
+    drops.kill();
+
+    fs::write(fleet.dir().join("input"), String::from_iter((1..=200).map(line))).unwrap();
+    let input = fs::File::open(fleet.dir().join("input")).unwrap();
+    let mut waits =
+        Device::reading(&fleet, "waits", Device::command(&fleet, "waits", &[]), input.into());
+    waits.wait_for_log("the disk is full");
+    fleet.start(0, 1, &[]);
+    assert_eq!(waits.exit_code(), 0, "{}", waits.log());
+    assert!(published(&fleet) == String::from_iter((1..=200).map(line)));
+
+    // Another program fills the disk, on which only confirmed lines are left.
+    assert!(fs::write(disks[0].path().join("other"), vec![1; 3 << 20]).is_err());
+    assert_ends(spool(&fleet, "waits", &[], &line(201).repeat(3)), 0, "");
 }
 
 #[test]

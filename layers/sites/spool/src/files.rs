@@ -5,13 +5,13 @@
 //! | `spool` | the spool's id and key |
 //! | `NUMBER.lines` | a segment, named after its first line |
 //! | `done` | the mark of the last line that is no longer waiting, and its end in its segment |
-//! | `partial` | identifies the input, while the spool has read only the start of a line from it |
-//! | `refused`, `refused.old` | the newest lines that the cluster refused |
+//! | `partial` | identifies the input while the spool has read only the start of a line from it, and is blank otherwise |
+//! | `refused` | the lines that the cluster has refused, as JSON |
 //! | `damaged` | the most recent bytes that could not be read |
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, DirectoryOwner};
@@ -28,7 +28,7 @@ pub const DAMAGED: &str = "damaged";
 /// The version of all these files.
 const FORMAT: u32 = 1;
 
-/// The size at which the file `refused` is renamed to `refused.old`, replacing the previous one.
+/// The size at which the file `refused` takes no further line.
 const REFUSED_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of the file `spool`.
@@ -164,14 +164,32 @@ pub fn read_done(dir: &Path) -> SegmentPosition {
     SegmentPosition::decode(&fs::read(dir.join(DONE)).unwrap_or_default())
 }
 
-/// Appends a line to the file `refused`, durably.
+/// Appends a line to the file `refused`, durably. Fails like [a full disk](is_disk_full) if that file is full.
 pub fn keep_refused(dir: &Path, line: &str) -> io::Result<()> {
-    let path = dir.join(REFUSED);
-    if fs::metadata(&path).is_ok_and(|file| file.len() >= REFUSED_BYTES_MAX) {
-        fs::rename(&path, path.with_extension("old"))?;
+    let mut file =
+        File::options().create(true).read(true).append(true).mode(0o600).open(dir.join(REFUSED))?;
+    let bytes = file.metadata()?.len();
+    if bytes >= REFUSED_BYTES_MAX {
+        return Err(io::ErrorKind::QuotaExceeded.into());
     }
-    let mut file = File::options().create(true).append(true).mode(0o600).open(path)?;
-    file.write_all(format!("{line}\n").as_bytes())?;
-    file.sync_data()?;
+    // A power failure may have cut off the last line.
+    let mut last = *b"\n";
+    file.read_at(&mut last, bytes.saturating_sub(1))?;
+    let start = if last == *b"\n" { "" } else { "\n" };
+    let written =
+        file.write_all(format!("{start}{line}\n").as_bytes()).and_then(|()| file.sync_data());
+    written.inspect_err(|_| drop(file.set_len(bytes)))?;
     quorate_disk::sync(dir)
+}
+
+/// Returns the lines of the file `refused`.
+pub fn read_refused(dir: &Path) -> io::Result<String> {
+    match fs::read(dir.join(REFUSED)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => Ok(String::from_utf8_lossy(&read?).into_owned()),
+    }
+}
+
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

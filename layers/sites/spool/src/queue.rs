@@ -110,11 +110,16 @@ impl Queue {
     /// cannot be deleted to free space.
     pub fn is_full(&self) -> bool {
         let bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
-        bytes >= self.bytes_max && self.segments.len() > 1
+        bytes >= self.bytes_max && self.can_shrink()
+    }
+
+    /// Returns whether dropping the oldest lines would free disk space.
+    pub fn can_shrink(&self) -> bool {
+        self.segments.len() > 1
     }
 
     /// Durably appends the first line of `lines`, and as many further lines as fit into the same segment, with one
-    /// sync. Returns the number of appended lines. After an error, the caller must not append again.
+    /// sync. Returns the number of appended lines. After an error other than a full disk, the caller must not append again.
     pub fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
         let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
         if self.newest_segment().bytes >= segment_bytes {
@@ -195,6 +200,21 @@ impl Queue {
         (self.warn)(&format!("dropped lines {from} to {to}: {why}"));
         self.left_out += next.mark.number - self.done.mark.number;
         self.advance(next)
+    }
+
+    /// Returns whether only confirmed lines take up space.
+    pub fn has_only_confirmed(&self) -> bool {
+        self.waiting() == 0 && self.segments[0].before != self.last
+    }
+
+    /// Replaces the only segment with an empty one, on a disk that has no room for both.
+    pub fn delete_confirmed(&mut self) -> io::Result<()> {
+        assert!(self.has_only_confirmed(), "no waiting line is deleted");
+        // Until the new segment exists, only this file has the number of the last line.
+        self.done_file.sync_data()?;
+        fs::remove_file(&self.segments[0].path)?;
+        self.segments[0] = Segment::create(&self.dir, self.last)?;
+        self.advance(SegmentPosition::first(self.last))
     }
 
     /// Counts a line that will not be published. To limit the log output, warns only about the 1st, 2nd, 4th, 8th and

@@ -13,6 +13,7 @@ const EXAMPLES: &str = "Examples:
   read-sensor | quorate spool plant/boiler/temperature --dir /var/lib/boiler
   read-sensor | quorate spool plant/valve/flow --dir flow --on-offline 'valve close'
   quorate spool --dir /var/lib/boiler --status
+  quorate spool --dir /var/lib/boiler --resend
 
 At the end of its input, the spool exits once a sink has stored the remaining lines. The exit code is 3 if \
 the cluster refuses a request or a line was skipped, 5 if --wait times out or the disk fails, and 0 \
@@ -27,7 +28,7 @@ pub struct Spool {
     #[command(flatten)]
     pub connect: ConnectArgs,
     /// The key under which each line is published as an event
-    #[arg(required_unless_present = "status")]
+    #[arg(required_unless_present_any = ["status", "resend"])]
     pub(crate) key: Option<String>,
     /// The directory that buffers the lines. Each spool needs its own directory
     #[arg(long, env = "QUORATE_DIR", value_name = "DIR")]
@@ -35,6 +36,10 @@ pub struct Spool {
     /// Show the status of the directory, and exit. This works while the spool is running
     #[arg(long)]
     pub(crate) status: bool,
+    /// Publish the lines in DIR/refused again, with their device times, and exit. This keeps the
+    /// file, and works while the spool is running
+    #[arg(long, conflicts_with = "status")]
+    pub(crate) resend: bool,
     /// The key that records which lines were published. The spool needs permission to read and
     /// write it, and to read `receipts/` followed by that key [default: KEY.spool]
     #[arg(long, value_name = "KEY")]
@@ -43,7 +48,7 @@ pub struct Spool {
     #[arg(long, env = "QUORATE_BYTES_MAX", value_name = "SIZE", default_value = "256MiB")]
     #[arg(value_parser = parse_bytes_max)]
     pub(crate) bytes_max: u64,
-    /// The action to take when the spool reaches --bytes-max
+    /// The action to take when the spool reaches --bytes-max, or its disk is full
     #[arg(long, env = "QUORATE_WHEN_FULL", value_name = "POLICY", default_value = "wait")]
     pub(crate) when_full: WhenFull,
     /// Delete each line as soon as the cluster has published it, instead of waiting until a sink has

@@ -6,18 +6,18 @@
 //! take the rest of that line for a whole one. The file `partial` tells the next spool to drop it. The two parts are
 //! not joined, because the writer may have restarted in between.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::mem;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::args::WhenFull;
 use super::shared::{SpoolState, disk_failure};
-use crate::files::PARTIAL;
+use crate::files::{PARTIAL, is_disk_full};
 use crate::segment::LINE_BYTES_MAX;
 use quorate_cli_io::data::time::span;
 use quorate_cli_io::exit::Failure;
@@ -33,11 +33,17 @@ const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
 /// writer before the spool notices it.
 const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
+/// The pause before the spool tries a full disk again.
+const FULL_DISK_PAUSE: Duration = Duration::from_millis(200);
+
+/// The size of the file `partial`, which holds two numbers.
+const NOTE_BYTES: usize = 48;
+
 /// Reads lines into the queue until standard input ends.
 pub(super) fn read(to: &SpoolState, when_full: WhenFull) -> Result<(), Failure> {
     let unreadable = || Failure::cannot("read standard input");
     let mut from = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(unreadable())?);
-    let mut note = PartialNote::open(&to.dir, &from).map_err(unreadable())?;
+    let mut note = PartialNote::open(&to.dir, &from).map_err(disk_failure(&to.dir))?;
     // A file that is read from its beginning cannot start in the middle of a line.
     let mut is_cut = note.is_set && !from.stream_position().is_ok_and(|offset| offset == 0);
     let mut writer = Writer { shared: to, when_full, is_full: false, is_clock_behind: false };
@@ -78,30 +84,33 @@ fn is_stopped_soon(shared: &SpoolState) -> bool {
     shared.is_stopping.load(Relaxed)
 }
 
-/// The file `partial`. It needs no sync, because no pipe survives a power failure.
+/// The file `partial`. It needs no sync, because no pipe survives a power failure. It is overwritten in place, which
+/// works on a full disk.
 struct PartialNote {
-    path: PathBuf,
+    file: File,
     /// The device and inode of the input.
     input: String,
-    /// Whether the file exists and names this input.
+    /// Whether the file names this input.
     is_set: bool,
 }
 
 impl PartialNote {
     fn open(dir: &Path, input: &File) -> io::Result<Self> {
-        let path = dir.join(PARTIAL);
+        let mut options = File::options();
+        let file = options.read(true).write(true).create(true).open(dir.join(PARTIAL))?;
+        let noted = io::read_to_string(&file).unwrap_or_default();
+        file.write_all_at(format!("{noted:NOTE_BYTES$}").as_bytes(), 0)?;
         let metadata = input.metadata()?;
         let input = format!("{} {}", metadata.dev(), metadata.ino());
-        let is_set = fs::read_to_string(&path).is_ok_and(|noted| noted == input);
-        Ok(Self { path, input, is_set })
+        Ok(Self { file, is_set: noted.trim_end() == input, input })
     }
 
     fn set(&mut self, is_partial: bool) -> io::Result<()> {
-        match (mem::replace(&mut self.is_set, is_partial), is_partial) {
-            (false, true) => fs::write(&self.path, &self.input),
-            (true, false) => fs::remove_file(&self.path),
-            _ => Ok(()),
+        if mem::replace(&mut self.is_set, is_partial) == is_partial {
+            return Ok(());
         }
+        let noted = if is_partial { self.input.as_str() } else { "" };
+        self.file.write_all_at(format!("{noted:NOTE_BYTES$}").as_bytes(), 0)
     }
 }
 
@@ -117,26 +126,49 @@ struct Writer<'a> {
 impl Writer<'_> {
     fn write(&mut self, mut lines: &[Vec<u8>], now_us: u64) -> io::Result<()> {
         while !lines.is_empty() {
+            self.shared.unsaved.store(lines.len(), Relaxed);
             self.make_room()?;
             let mut queue = self.shared.lock_with_room();
             self.check_clock(queue.last().time_us.saturating_sub(now_us));
-            lines = &lines[queue.append(lines, now_us)?..];
-            self.shared.news.notify_one();
+            match queue.append(lines, now_us) {
+                Ok(count) => {
+                    lines = &lines[count..];
+                    self.is_full &= queue.waiting() > count as u64;
+                    self.shared.news.notify_one();
+                }
+                Err(error) if !is_disk_full(&error) => return Err(error),
+                Err(_) if queue.has_only_confirmed() => queue.delete_confirmed()?,
+                Err(_) if self.when_full == WhenFull::Wait => {
+                    drop(queue);
+                    self.warn_of_waiting("the disk is full; free some space, or lower --bytes-max");
+                    std::thread::sleep(FULL_DISK_PAUSE);
+                }
+                Err(_) if queue.can_shrink() => queue.drop_oldest("the disk is full")?,
+                Err(_) => {
+                    lines = &lines[1..];
+                    queue.leave_out("dropped a new line, because the disk is full");
+                }
+            }
         }
+        self.shared.unsaved.store(0, Relaxed);
         Ok(())
+    }
+
+    fn warn_of_waiting(&mut self, why: &str) {
+        if !mem::replace(&mut self.is_full, true) {
+            print_message(&format!(
+                "warning: reading input only as space becomes free, because {why}"
+            ));
+        }
     }
 
     fn make_room(&mut self) -> io::Result<()> {
         let mut queue = self.shared.lock();
-        self.is_full &= queue.waiting() > 0;
         while queue.is_full() && self.when_full == WhenFull::DropOldest {
             queue.drop_oldest("the spool is full; see --bytes-max")?;
         }
-        if queue.is_full() && !mem::replace(&mut self.is_full, true) {
-            print_message(
-                "warning: the spool is full, and reads input only as fast as it can publish; see \
-                 --bytes-max and --when-full",
-            );
+        if queue.is_full() {
+            self.warn_of_waiting("the spool is full; see --bytes-max and --when-full");
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They share the queue through `shared`.
 //! * `hooks`: the commands that run when the spool goes offline or online.
 //! * `status`: reports the waiting lines.
+//! * `resend`: publishes the refused lines again.
 //!
 //! The spool keeps reading its input regardless of how the cluster responds. Until the input ends, the spool retries a
 //! refused request in the same way as a request that failed in an outage.
@@ -14,6 +15,7 @@ mod input;
 mod publisher;
 mod hooks;
 mod status;
+mod resend;
 mod shared;
 
 use std::cell::Cell;
@@ -55,6 +57,9 @@ pub fn spool(args: Spool) -> Pin<Box<dyn Future<Output = Result<Code, Failure>>>
 }
 
 async fn run(args: Spool) -> Result<Code, Failure> {
+    if args.resend {
+        return resend::resend(&args).await;
+    }
     let Some(key) = args.key.as_deref().filter(|_| !args.status) else {
         return status::status(&args.dir, args.output.format()).map(|()| Code::Done);
     };
@@ -92,7 +97,6 @@ async fn run(args: Spool) -> Result<Code, Failure> {
         shared,
         served: Notify::new(),
         has_input_ended: Cell::new(false),
-        input_failure: Cell::new(None),
         last_reason: Cell::new(None),
     };
     let stop = async {
@@ -117,24 +121,20 @@ struct SpoolRun {
     /// Notified whenever the cluster responds.
     served: Notify,
     has_input_ended: Cell<bool>,
-    input_failure: Cell<Option<Failure>>,
     /// Why the last step failed, if it did.
     last_reason: Cell<Option<String>>,
 }
 
 impl SpoolRun {
-    /// Reads the input to its end. Returns only if `--wait` then expires.
+    /// Reads the input to its end. Returns only if that fails, or if `--wait` then expires.
     async fn read(&self, args: &Spool, cluster: &ClusterTarget) -> Failure {
         let (sender, ended) = oneshot::channel();
         let shared = self.shared.clone();
         let when_full = args.when_full;
         // Use a plain thread, because the runtime would wait for the blocked read at shutdown.
         std::thread::spawn(move || sender.send(input::read(&shared, when_full)));
-        // After an input error, continue to publish the lines that are already durable. If the disk is full, publishing
-        // them frees space for the next start.
         if let Err(failure) = ended.await.expect("the input's thread does not panic") {
-            print_message(&format!("warning: stopped reading input: {failure}"));
-            self.input_failure.set(Some(failure));
+            return failure;
         }
         self.has_input_ended.set(true);
         self.shared.news.notify_one();
@@ -218,7 +218,12 @@ impl SpoolRun {
         let queue = self.shared.lock();
         let dir = self.shared.dir.display();
         let left = format!("lines kept in {dir} for the next start: {}", queue.waiting());
-        if let Some(failure) = self.input_failure.take().or(ended.err()) {
+        if let unsaved @ 1.. = self.shared.unsaved.load(Relaxed) {
+            print_message(&format!(
+                "warning: lines that were read, but are lost for lack of room: {unsaved}"
+            ));
+        }
+        if let Err(failure) = ended {
             return Err(failure.hint(left));
         }
         if queue.waiting() > 0 {
@@ -227,7 +232,7 @@ impl SpoolRun {
         match queue.left_out() {
             count if count == 0 || self.shared.is_stopping.load(Relaxed) => Ok(Code::Done),
             count => Err(Failure::refused(format!(
-                "lines skipped: {count}; all other lines were published"
+                "lines skipped: {count}; all other lines of this run were published"
             ))),
         }
     }

@@ -1,5 +1,6 @@
 //! Runs the steps that a [`Sender`] asks for, against the cluster and the queue.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
 use serde::Serialize;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::args::Spool;
 use super::shared::SpoolState;
@@ -129,7 +130,12 @@ impl Publisher {
                 Next::Idle if has_read => return Ok(()),
                 Next::Idle => self.sender.lock().forget_position(),
                 Next::Publish { lines_max } => {
-                    if self.publish(lines_max).await? {
+                    let client = self.client.clone();
+                    let is_published = tokio::select! {
+                        published = self.publish(lines_max) => published?,
+                        never = report_progress(&client, idle, served) => match never {},
+                    };
+                    if is_published {
                         served.notify_one();
                         return Ok(());
                     }
@@ -179,7 +185,7 @@ impl Publisher {
             // the line stays in the queue.
             self.keep_refused(last, why).await?;
             let why = format!(
-                "the cluster refused line {}, which was saved in {}: {why}",
+                "the cluster refused line {}, which was saved in {} for --resend: {why}",
                 last.place.mark.number,
                 self.shared.dir.join(REFUSED).display()
             );
@@ -220,16 +226,29 @@ impl Publisher {
         Ok(sent)
     }
 
-    async fn keep_refused(&mut self, line: &Line, why: &str) -> Result<(), Failure> {
+    async fn keep_refused(&mut self, line: &Line, why: &str) -> Result<(), PublishError> {
         let Mark { number, time_us, .. } = line.place.mark;
-        if std::mem::replace(&mut self.refused, number) == number {
+        if self.refused == number {
             return Ok(());
         }
         let value = BytesField::new("value", &line.bytes);
         let json =
             to_json(RefusedJson { line: number, device_time: utc_micros(time_us), why, value });
         let dir = self.shared.dir.clone();
-        self.shared.with(move |_| files::keep_refused(&dir, &json.to_string())).await
+        let keep = move |_: &mut Queue| match files::keep_refused(&dir, &json.to_string()) {
+            Err(error) if files::is_disk_full(&error) => Ok(false),
+            kept => kept.map(|()| true),
+        };
+        if !self.shared.with(keep).await? {
+            self.sender.lock().forget_position();
+            return Err(PublishError::NeedsOperator(format!(
+                "the cluster refuses line {number}, and {} has no room for it: {why}. If the line \
+                 is right, correct that setting. Otherwise move the file elsewhere",
+                self.shared.dir.join(REFUSED).display()
+            )));
+        }
+        self.refused = number;
+        Ok(())
     }
 
     async fn wait_for_receipt(&mut self, wait: Duration) -> Result<(), PublishError> {
@@ -320,5 +339,15 @@ impl Publisher {
             "{writer} has written {key}; if that writer has stopped permanently, run `quorate \
              delete {key}`; otherwise give this spool its own --position-key"
         ))
+    }
+}
+
+/// Keeps the spool online while a long line crosses a slow link.
+async fn report_progress(client: &Router, interval: Duration, served: &Notify) -> Infallible {
+    loop {
+        sleep(interval).await;
+        if client.connection().links().take_progress() {
+            served.notify_one();
+        }
     }
 }

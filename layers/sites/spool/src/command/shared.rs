@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -23,6 +23,8 @@ pub(super) struct SpoolState {
     pub(super) news: Notify,
     /// Whether a signal has arrived.
     pub(super) is_stopping: AtomicBool,
+    /// The number of lines that were read, and wait for room.
+    pub(super) unsaved: AtomicUsize,
 }
 
 impl SpoolState {
@@ -33,6 +35,7 @@ impl SpoolState {
             room: Condvar::new(),
             news: Notify::new(),
             is_stopping: AtomicBool::new(false),
+            unsaved: AtomicUsize::new(0),
         })
     }
 

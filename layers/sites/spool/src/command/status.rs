@@ -32,6 +32,7 @@ struct StatusJson {
     read: u64,
     waiting: u64,
     oldest: Option<String>,
+    refused: usize,
     bytes: u64,
 }
 
@@ -41,8 +42,9 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
         (1..ATTEMPTS_MAX).find_map(|_| contents(dir).ok()).map_or_else(|| contents(dir), Ok);
     let SpoolContents { last, waiting, oldest, bytes } = contents.map_err(disk_failure(dir))?;
     let oldest = oldest.map(|mark| utc_micros(mark.time_us));
+    let refused = files::read_refused(dir).map_err(disk_failure(dir))?.lines().count();
     if format == Format::Json {
-        let json = StatusJson { key, id, read: last.number, waiting, oldest, bytes };
+        let json = StatusJson { key, id, read: last.number, waiting, oldest, refused, bytes };
         return print_data(json_line(json));
     }
     let since = oldest.map(|time| format!(", since {time}")).unwrap_or_default();
@@ -51,6 +53,7 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
         ("id", id),
         ("lines read", last.number.to_string()),
         ("lines waiting", format!("{waiting}{since}")),
+        ("lines refused", refused.to_string()),
         ("bytes on disk", bytes.to_string()),
     ];
     print_data(table(&rows.map(|(name, value)| [name.to_owned(), value])))
