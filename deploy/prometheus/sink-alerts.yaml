@@ -11,12 +11,12 @@ groups:
           summary: "The sink at {{ $labels.instance }} is not writing to its database."
           action: "The sink's log gives the reason. No changes are lost while the cluster's history, or a database in --fill-from, still has them."
       - alert: QuorateSinkFallsBehind
-        expr: quorate_sink_behind > 100000 and delta(quorate_sink_behind[15m]) > 0
-        for: 15m
+        expr: quorate_sink_lag_seconds > 10
+        for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The sink at {{ $labels.instance }} is {{ $value | humanize }} revisions behind, and falling further behind."
-          action: "Check the load and the disk of the sink's database."
+          summary: "The sink at {{ $labels.instance }} is {{ $value | humanizeDuration }} behind."
+          action: "Check the load and the disk of the sink's database, and look in its table `changes` for a device that sends too much."
       - alert: QuorateSinkGap
         expr: quorate_sink_gaps > 0
         labels: { severity: critical }

@@ -3,13 +3,16 @@
 //!
 //! The sink reads its position from the database, never from the cursor. It is therefore harmless if the cursor lags,
 //! or if another sink holds it. If the database is rolled back, the cursor moves back too.
+//!
+//! The names of the cursors also show which sinks write receipts for which prefix.
 
 use std::time::Duration;
 
 use quorate_client::router::command::{
     CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
 };
-use quorate_client::router::{ChangeOptions, Denial, Refused, Router};
+use quorate_client::router::{ChangeOptions, Cursors, Denial, Refused, Router};
+use quorate_client::shards::core::common_keys;
 use quorate_client::{Client, Error as ClientError, Lease, Revision};
 use quorate_protocol::access::Forbidden;
 use tokio::time::{Instant, timeout};
@@ -34,6 +37,41 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The TTL of the cursor's lease. After a sink is killed, the next sink can move the cursor once this time has passed.
 const LEASE_TTL: Duration = Duration::from_secs(15);
+
+/// The start of the cursor's name for a sink that writes receipts. `database` makes such a name.
+const WITH_RECEIPTS: &str = "sink.";
+
+/// Returns the name of a sink's cursor, and the name that it would have with the other choice of `--no-receipts`.
+pub(crate) fn names(
+    stored: &CursorName,
+    writes_receipts: bool,
+) -> Result<(CursorName, CursorName), Fault> {
+    let with = stored.clone();
+    let without = format!("copy.{stored}").parse().map_err(Fault::Mismatch)?;
+    Ok(if writes_receipts { (with, without) } else { (without, with) })
+}
+
+/// Returns whether the cluster has this cursor.
+pub(crate) async fn exists(client: &Router, name: &CursorName) -> Result<bool, Fault> {
+    Ok(Cursors::new(client).list(MOVE_TIMEOUT).await?.iter().any(|it| it.cursor.name == *name))
+}
+
+/// Refuses a new sink if another writes receipts for some of its keys, but has another prefix. A spool deletes its lines
+/// after the first receipt, and only a database with the same prefix can pass them on.
+pub(crate) async fn check_others(client: &Router, range: &Range) -> Result<(), Fault> {
+    let all = Cursors::new(client).list(MOVE_TIMEOUT).await?;
+    let mut sinks =
+        all.iter().map(|it| &it.cursor).filter(|it| it.name.as_str().starts_with(WITH_RECEIPTS));
+    match sinks.find(|it| it.range != *range && common_keys(&it.range, range).is_some()) {
+        None => Ok(()),
+        Some(other) => Err(Fault::Fatal(Error::Config(format!(
+            "another sink confirms the lines of spools for {}, so each database could miss lines that the other has \
+             confirmed. Add --no-receipts, or use the same --prefix. If that sink has stopped permanently, run `quorate \
+             cursor remove {}`",
+            other.range, other.name
+        )))),
+    }
+}
 
 pub(crate) struct Cursor {
     client: Router,
@@ -145,6 +183,15 @@ impl Cursor {
             }
         };
         let _ = timeout(CLOSE_TIMEOUT, closing).await;
+    }
+
+    /// Removes the cursor of a sink that is refused.
+    pub(crate) async fn remove(self) {
+        let (client, name) = (self.client.clone(), self.name.clone());
+        self.close().await;
+        let _ = Cursors::new(&client)
+            .remove(&name, ChangeOptions::default().timeout(MOVE_TIMEOUT))
+            .await;
     }
 
     async fn set(&mut self) -> Result<(), ClientError> {

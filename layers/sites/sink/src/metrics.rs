@@ -3,16 +3,22 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use quorate_protocol::metrics::now_ms;
+
 /// The default port.
 pub const METRICS_PORT: u16 = 4_745;
+
+/// The lag of a commit is reported for this long, unless another follows.
+const LAG_LASTS_MS: u64 = 30_000;
 
 /// The metrics of a sink. `values` describes each one.
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub(crate) up: AtomicU64,
     pub(crate) revision: AtomicU64,
-    /// The newest revision of the cluster, as of a few seconds ago.
-    pub(crate) newest: AtomicU64,
+    /// The time of the first change of the newest batch, and of its commit. The second is `u64::MAX` until then.
+    pub(crate) changed_at_ms: AtomicU64,
+    pub(crate) committed_at_ms: AtomicU64,
     pub(crate) gaps: AtomicU64,
     pub(crate) written: AtomicU64,
     pub(crate) filled: AtomicU64,
@@ -26,10 +32,15 @@ impl Metrics {
         self.up.load(Relaxed) != 0
     }
 
+    fn lag_s(&self, now_ms: u64) -> u64 {
+        let until_ms = self.committed_at_ms.load(Relaxed).min(now_ms);
+        let lag_ms = until_ms.saturating_sub(self.changed_at_ms.load(Relaxed));
+        if now_ms - until_ms < LAG_LASTS_MS { lag_ms / 1_000 } else { 0 }
+    }
+
     /// Returns the name, help text and value of each metric.
     pub fn values(&self) -> Vec<(&'static str, &'static str, u64)> {
         let revision = self.revision.load(Relaxed);
-        let behind = self.newest.load(Relaxed).saturating_sub(revision);
         vec![
             (
                 "up",
@@ -38,10 +49,10 @@ impl Metrics {
             ),
             ("revision", "The revision up to which the database has the changes.", revision),
             (
-                "behind",
-                "Number of revisions by which the database lags behind the cluster, counting all \
-                 keys.",
-                behind,
+                "lag_seconds",
+                "Time for which the changes that the sink is writing, or has just written, have \
+                 waited since the cluster made them.",
+                self.lag_s(now_ms()),
             ),
             (
                 "gaps",

@@ -1,11 +1,15 @@
 //! Decides which values PostgreSQL accepts as text or as `jsonb`. A single refused value would stop the sink
 //! permanently, so these checks are stricter than PostgreSQL's own.
 
+use std::collections::BTreeMap;
+
 use serde::de::IgnoredAny;
 use serde_json::Value as Json;
+use serde_json::value::RawValue;
 
-/// The maximum size of a JSON value. The server needs many times that much memory to parse it.
-const JSON_BYTES_MAX: usize = 4 << 20;
+/// The maximum size of a value that is stored as `jsonb`. The server needs up to 0.4 s to parse a megabyte, and all other
+/// changes wait meanwhile.
+const JSON_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum nesting depth. The server parses recursively, on a limited stack.
 const JSON_DEPTH_MAX: usize = 128;
@@ -13,9 +17,9 @@ const JSON_DEPTH_MAX: usize = 128;
 /// The maximum length of a number, and the maximum exponent.
 const DIGITS_MAX: usize = 1_000;
 
-/// The maximum sum of all exponents in a value. PostgreSQL prints `1e1000` with all its zeros, so large exponents can
-/// make a value too long to print. Such a value could be neither copied nor dumped.
-const EXPONENTS_MAX: usize = 16 << 20;
+/// The maximum sum of all exponents in a value. PostgreSQL prints `1e1000` with all its zeros, so large exponents would make
+/// a small value costly to read, copy and dump.
+const EXPONENTS_MAX: usize = 1 << 20;
 
 /// The most specific type of a value: JSON is also text, and text is also bytes. The SQL in `row` uses these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +47,9 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
 
 /// The time in a field of a JSON object, in microseconds since 1970.
 pub(crate) fn time_in_field(json: &[u8], field: &str) -> Option<u64> {
-    match serde_json::from_slice::<Json>(json).ok()?.get(field)? {
+    // The other fields are only skipped, because the value may be large.
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).ok()?;
+    match serde_json::from_str(fields.get(field)?.get()).ok()? {
         Json::String(text) => {
             text.parse::<jiff::Timestamp>().ok()?.as_microsecond().try_into().ok()
         }
@@ -130,7 +136,8 @@ mod tests {
     #[test]
     fn only_what_postgresql_takes_is_text_or_json() {
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
-        let zeros = format!("[{}0]", "1e1000,".repeat(20_000));
+        let zeros = format!("[{}0]", "1e1000,".repeat(2_000));
+        let long = format!("[{}0]", "0,".repeat(JSON_BYTES_MAX / 2));
         let table = [
             (r#"{"a": [-1.5e-3, 1E+308, true, null], "b": "\"1e9999\\"}"#, Form::Json),
             (r#""\\u0000 \ud83d\ude00 \u00e9 é""#, Form::Json),
@@ -145,6 +152,7 @@ mod tests {
             (&"9".repeat(DIGITS_MAX + 1), Form::Text),
             (&nested(JSON_DEPTH_MAX + 1), Form::Text),
             (&zeros, Form::Text),
+            (&long, Form::Text),
             ("a\0b", Form::Bytes),
         ];
         for (text, form) in table {

@@ -103,7 +103,7 @@ impl<'a> Row<'a> {
 fn examine(item: &Item, time_field: Option<&str>) -> (Form, Option<u64>) {
     let value = item.value.as_bytes();
     let form = Form::of(value);
-    let field = time_field.filter(|_| form == Form::Json);
+    let field = time_field.filter(|_| form != Form::Bytes);
     let in_field = field.and_then(|field| time_in_field(value, field));
     (form, in_field.or_else(|| device_time::decode(&item.headers)))
 }

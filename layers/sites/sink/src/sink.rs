@@ -10,11 +10,12 @@ use quorate_client::router::{Listing, Router};
 use quorate_client::{Key, Revision};
 use quorate_delivery::is_receipt;
 use quorate_protocol::ids::ClusterId;
+use quorate_protocol::metrics::now_ms;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use crate::cursor::Cursor;
+use crate::cursor::{self, Cursor};
 use crate::database::{self, Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::metrics::Metrics;
@@ -71,6 +72,8 @@ pub struct Sink {
     config: Config,
     report: Report,
     cursor: Option<Cursor>,
+    /// Whether the sink writes receipts with a new cursor, and has yet to look for other sinks.
+    is_newcomer: bool,
     receipts: Receipts,
     /// Whether the database has accepted the sink at least once. Before that, a refusal is more likely a configuration
     /// mistake than an incident.
@@ -91,6 +94,7 @@ impl Sink {
             config,
             report: Report::new(),
             cursor: None,
+            is_newcomer: false,
             receipts: Receipts::default(),
             has_started: false,
             overtaken: 0,
@@ -167,6 +171,9 @@ impl Sink {
             let stored = timeout.wait(Stored::read(&connection.client)).await?;
             let mut source = SourceCluster::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
+                if self.config.writes_receipts {
+                    cursor::check_others(&self.client, &self.range()).await?;
+                }
                 let client = &mut connection.client;
                 let prefix = &self.config.prefix;
                 timeout.wait(database::create(client, source.cluster, prefix)).await?;
@@ -267,18 +274,34 @@ impl Sink {
             metrics.gaps.store(losses, Relaxed);
         }
         metrics.revision.store(position.revision.0, Relaxed);
-        metrics.newest.store(source.newest.0, Relaxed);
         self.has_started = true;
-        if self.cursor.as_ref().is_none_or(|cursor| cursor.name != stored.cursor) {
+        let (name, unused) = cursor::names(&stored.cursor, self.config.writes_receipts)?;
+        if self.cursor.as_ref().is_none_or(|cursor| cursor.name != name) {
+            self.is_newcomer =
+                self.config.writes_receipts && !cursor::exists(&self.client, &name).await?;
+            if cursor::exists(&self.client, &unused).await? {
+                warn!(
+                    "this database also has the cursor {unused}; if no sink uses it, run `quorate cursor remove {unused}`"
+                );
+            }
             let database = &self.config.database;
-            info!(%database, cursor = %stored.cursor, revision = position.revision.0, "starting");
-            self.cursor =
-                Some(Cursor::new(self.client.clone(), stored.cursor.clone(), self.range()));
+            info!(%database, cursor = %name, revision = position.revision.0, "starting");
+            self.cursor = Some(Cursor::new(self.client.clone(), name, self.range()));
         }
         // A database that cannot commit keeps its cursor where it is, so that `status` shows what it has lost.
         let is_known = position != SinkPosition::START && source.has_history_of(position);
         let needed = if is_known { position.revision.min(source.newest) } else { source.oldest };
-        self.move_cursor(needed, 0).await
+        self.move_cursor(needed, 0).await?;
+        // Look only now, so that two sinks that start together cannot overlook each other.
+        if self.is_newcomer {
+            let checked = cursor::check_others(&self.client, &self.range()).await;
+            if let Some(cursor) = self.cursor.take_if(|_| matches!(checked, Err(Fault::Fatal(_)))) {
+                cursor.remove().await;
+            }
+            checked?;
+            self.is_newcomer = false;
+        }
+        Ok(())
     }
 
     /// Records a gap, and moves the position to the changes that the cluster still has.
@@ -376,6 +399,8 @@ impl Sink {
             self.prune(&mut connection).await?;
             if position.revision >= source.newest {
                 self.overtaken = 0;
+                // Another sink may have committed the batch.
+                self.report.metrics.committed_at_ms.fetch_min(now_ms(), Relaxed);
                 self.report.progress(position.revision, source.newest);
                 if self.config.once && !self.is_pruning_due() {
                     return Ok(());
@@ -392,18 +417,24 @@ impl Sink {
             let (batch, fault) = merge(received.drain(..));
             let written_bytes = batch.as_ref().map_or(0, Batch::bytes);
             if let Some(Batch { changes, through }) = batch {
+                let metrics = self.metrics();
+                if let Some(first) = changes.first() {
+                    metrics.changed_at_ms.store(first.time.0, Relaxed);
+                    metrics.committed_at_ms.store(u64::MAX, Relaxed);
+                }
                 let to = source.position(through);
                 let rows = Row::of_changes(&changes, self.config.time_field.as_deref());
                 let advance =
                     timeout.wait(Advance::begin(&mut connection.client, position, to)).await?;
                 timeout.wait(advance.add_changes(rows)).await?;
                 timeout.wait(advance.commit()).await?;
+                metrics.committed_at_ms.fetch_min(now_ms(), Relaxed);
                 if self.config.writes_receipts {
                     self.receipts.write(&self.cluster, &changes).await;
                 }
                 position = to;
                 self.pause = PAUSE_MIN;
-                self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);
+                metrics.written.fetch_add(changes.len() as u64, Relaxed);
                 self.report.progress(through, source.newest);
             }
             self.move_cursor(position.revision.max(source.oldest), written_bytes).await?;
@@ -457,7 +488,7 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
     (merged, None)
 }
 
-/// Polls the cluster's revision for the metrics. Returns if the cluster falls behind the database, which the watch cannot
+/// Polls the cluster's revision. Returns if the cluster falls behind the database, which the watch cannot
 /// detect.
 async fn check_history(client: &Router, metrics: &Metrics) -> Fault {
     loop {
@@ -465,7 +496,6 @@ async fn check_history(client: &Router, metrics: &Metrics) -> Fault {
         let ours = Revision(metrics.revision.load(Relaxed));
         // The watch reports outages, so ignore them here.
         let Ok(newest) = source::newest(client).await else { continue };
-        metrics.newest.store(newest.0, Relaxed);
         if newest < ours {
             return Fault::Overtaken;
         }

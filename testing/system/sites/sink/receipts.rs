@@ -210,6 +210,33 @@ fn a_trial_sink_confirms_nothing() {
 }
 
 #[test]
+fn only_sinks_with_the_same_prefix_confirm_the_same_lines() {
+    let site = Site::start();
+    let url = site.schema("wide");
+    let wide = |more: &[&str]| {
+        site.fleet.run(&[&["sink", "postgres", &url, "--prefix=", "--once"], more].concat())
+    };
+    assert!(wide(&["--no-receipts"]).status.success());
+    site.catch_up(&site.postgres.url(), &[]);
+    site.catch_up(&site.schema("sibling"), &[]);
+    let refused = wide(&[]);
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(stderr(&refused).contains("another sink confirms the lines"), "{refused:?}");
+    assert_eq!(site.cursors().len(), 3, "the refused sink leaves no cursor");
+}
+
+#[test]
+fn the_lag_is_measured_in_seconds() {
+    let site = Site::start();
+    let sink = site.spawn(&site.postgres.url(), &[]);
+    sink.wait_for_log("caught up");
+    assert_eq!(sink.metric("lag_seconds"), Some(0));
+    site.postgres.query("ALTER TABLE changes ADD pause text; ALTER TABLE changes ALTER pause SET DEFAULT pg_sleep(20)::text");
+    site.apply([put("k", "1")]);
+    wait_until("the lag rises", || sink.metric("lag_seconds") >= Some(2));
+}
+
+#[test]
 fn a_position_key_that_is_too_long_for_a_receipt_keeps_no_other_receipt() {
     let site = Site::start();
     site.apply([put("a.spool", "aL1C00000000E0")]);

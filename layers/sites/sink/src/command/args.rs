@@ -45,8 +45,8 @@ pub struct PostgresSink {
     /// `quorate spool` sends]
     #[arg(long, env = "QUORATE_TIME_FIELD", value_name = "NAME")]
     pub(crate) time_field: Option<String>,
-    /// Do not tell spools that this database has their lines. Use this for a trial, and for any
-    /// database that must not have the only copy of a line
+    /// Do not tell spools that this database has their lines. Use this for a trial, for any
+    /// database that must not have the only copy of a line, and beside a sink with an overlapping prefix
     #[arg(long, env = "QUORATE_NO_RECEIPTS", value_parser = FalseyValueParser::new())]
     pub(crate) no_receipts: bool,
     /// Delete changes that are older than this, such as 90d [default: keep all]
