@@ -11,6 +11,7 @@
 //! * [`core`]: all of the logic. Like the cores of the node and the server, it does no I/O.
 //! * [`codec`]: decodes and encodes packets. The core sees only MQTT 5 packets.
 //! * [`devices`]: the sessions, as operators see them.
+//! * [`recovery`]: what `quorate recover` changes in the sessions.
 //! * `login_name`, `attributes`, `mosquitto`: the users of devices, with their limits and imported passwords.
 //! * `shell`: sockets, logins, the lease, and calls to the store.
 //! * `layer`: plugs the broker into a machine, with its metrics, its dashboard section and `quorate device`.
@@ -20,6 +21,7 @@
 pub mod core;
 pub mod codec;
 pub mod devices;
+pub mod recovery;
 pub mod findings;
 #[cfg(feature = "layer")]
 mod login_name;

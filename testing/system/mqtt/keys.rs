@@ -1,11 +1,14 @@
 //! Tests that MQTT topics are keys, so that key commands such as `read` and `write` can read and publish messages.
 
+use std::num::NonZeroU16;
+
 use quorate_admin::Operator;
 use quorate_client::router::Leases;
 use quorate_harness::mqtt_client::{Client, clean, persistent};
 use quorate_harness::{TIMEOUT, stderr, wait_until};
 use quorate_mqtt::core::Version;
-use rmqtt_codec::types::QoS;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::Packet;
 
 use super::brokers::Brokers;
 
@@ -98,4 +101,70 @@ async fn a_recovery_from_a_backup_keeps_the_prefix_and_the_queued_messages_of_a_
     assert_eq!(new.fleet.run_ok(&["settings", "get", "mqtt_prefix"]), "iot/\n");
     let mut valve = Client::connect(&new.addresses[0], Version::V5, session()).await;
     assert_eq!(valve.message().await.payload, "close");
+}
+
+/// Returns whether the session `valve` is marked, after the router of a recovered cluster has queued a message.
+async fn is_marked(brokers: &Brokers) -> bool {
+    let mut sender = Client::connect(&brokers.addresses[0], Version::V5, clean("sender")).await;
+    sender.publish("valve", "close", false).await;
+    let listed = || brokers.fleet.run_ok(&["device", "list", "--json"]);
+    wait_until("the message is queued", || listed().contains(r#""waiting_messages":1"#));
+    listed().contains(r#""may_have_lost":true"#)
+}
+
+#[tokio::test]
+async fn a_recovery_marks_the_sessions_only_if_a_message_may_be_lost() {
+    let mut old = Brokers::start(1);
+    let mut valve = Client::connect(&old.addresses[0], Version::V5, persistent("valve")).await;
+    valve.subscribe("valve", QoS::AtLeastOnce).await;
+    valve.disconnect().await;
+    old.fleet.run_ok(&["backup", "backup"]);
+    let recover = |from: &std::path::Path| {
+        let new = Brokers::start(1);
+        new.fleet.run_ok(&["recover", "--yes", "--from", from.to_str().unwrap()]);
+        new
+    };
+    old.fleet.kill(0);
+    let data = old.fleet.dir().join("data-0");
+    let both = [recover(&old.fleet.dir().join("backup")), recover(&data)];
+
+    // No gateway runs, so this message is not queued.
+    old.fleet.start(0, 1, &[]);
+    old.fleet.run_ok(&["publish", "mqtt/valve", "open"]);
+    old.fleet.run_ok(&["write", "later", ""]);
+    old.fleet.kill(0);
+    let lossy = recover(&data);
+    assert!(!is_marked(&both[0]).await && !is_marked(&both[1]).await);
+    assert!(is_marked(&lossy).await);
+}
+
+#[tokio::test]
+async fn a_packet_id_that_was_in_flight_during_a_backup_is_free_after_the_recovery() {
+    let old = Brokers::start(1);
+    let send = async |brokers: &Brokers, payload: &'static str| {
+        let mut meter =
+            Client::connect(&brokers.addresses[0], Version::V5, persistent("meter")).await;
+        let publish = Publish {
+            dup: false,
+            retain: true,
+            qos: QoS::ExactlyOnce,
+            topic: "meter".into(),
+            packet_id: NonZeroU16::new(1),
+            payload: payload.into(),
+            properties: None,
+        };
+        let answer = meter.ask(Packet::Publish(Box::new(publish))).await;
+        assert!(matches!(answer, Some(Packet::PublishReceived(_))), "{answer:?}");
+    };
+    send(&old, "old").await;
+    old.fleet.run_ok(&["backup", "backup"]);
+    let new = Brokers::start(1);
+    new.fleet.run_ok(&[
+        "recover",
+        "--yes",
+        "--from",
+        old.fleet.dir().join("backup").to_str().unwrap(),
+    ]);
+    send(&new, "new").await;
+    assert_eq!(new.fleet.run_ok(&["read", "mqtt/meter"]), "new\n");
 }

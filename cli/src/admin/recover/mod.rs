@@ -8,6 +8,7 @@
 //! * `shard`: refuses the state of a shard that does not belong on these machines.
 //! * `plan`: describes what is kept and what is lost.
 //! * `users`: keeps the revocations of all sources.
+//! * `sessions`: adapts the MQTT sessions.
 //! * `memory`: fits the command beside a machine.
 //! * `retired`: `--delete-retired`.
 //! * `init`: `quorate init`, which founds a cluster from nothing with the same calls.
@@ -17,6 +18,7 @@ mod survey;
 mod shard;
 mod plan;
 mod users;
+mod sessions;
 mod memory;
 mod retired;
 mod init;
@@ -214,6 +216,7 @@ async fn stage(
         named,
     );
     let founding = founding(&waiting.surveys(), (settings, first), random);
+    sessions::carry_over(&mut store, jump.revision);
     store.start_successor(founding.site(), first, now);
     waiting.stage(&founding, &mut store).await?;
     let keys = counted(store.keys(), "key");

@@ -6,7 +6,7 @@ use quorate_cli_io::args::Format;
 use quorate_cli_io::data::time;
 use quorate_cli_io::exit::Failure;
 use quorate_cli_io::output::{json_line, table};
-use quorate_mqtt::core::records;
+use quorate_mqtt::core::{CURSOR, records};
 use quorate_mqtt::devices::shared_subscriptions_warning;
 use quorate_protocol::rpc::bulk::Period;
 use quorate_protocol::rpc::recovery::Founding;
@@ -166,7 +166,7 @@ pub(super) fn describe(
     let unread: Vec<_> = store
         .cursors()
         .into_iter()
-        .filter(|it| it.behind > 0)
+        .filter(|it| it.behind > 0 && it.cursor.name.as_str() != CURSOR)
         .map(|it| it.cursor.name.to_string())
         .collect();
     lines.push("The history of old values is dropped. Watches end, and locks and leases expire after their TTL.".to_owned());

@@ -46,7 +46,7 @@
 //! * `shedder`: frees memory when devices are too slow.
 //! * `broker`: combines all of the above.
 
-mod work;
+pub(crate) mod work;
 pub mod topic;
 mod filter_index;
 mod subscriptions;
