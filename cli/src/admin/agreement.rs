@@ -208,6 +208,7 @@ fn shards(kind: &Kind) -> Option<ShardsHealth> {
         status,
         ranges: Vec::new(),
         other_cluster: None,
+        is_recovered: false,
     };
     Some(ShardsHealth {
         own,

@@ -12,9 +12,10 @@ use quorate_cli_io::args::Format;
 use quorate_cli_io::data::backup_file::{BackupFile, open};
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, progress};
-use quorate_client::router::command::Range;
-use quorate_client::router::{Level, Router};
+use quorate_client::router::command::{Get, Range};
+use quorate_client::router::{Level, Listing, ReadOptions, Router};
 use quorate_client::{Error, Key};
+use quorate_mqtt::core::records::{ParsedKey, SessionPart, head_key};
 use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::lineage::{Kinship, Lineage, SavedPosition};
 use quorate_protocol::units::counted;
@@ -288,9 +289,50 @@ pub(crate) async fn import(client: &Router, args: &args::Import) -> Result<(), F
         let owned = shards::owned_by(client, id, import.timeout).await?;
         import.shard = Some(ImportedShard { id, owned });
     }
+    if args.shard == Some(ShardId::FIRST) {
+        check_sessions(client, ImportSource::new(&opened, file)?, args).await?;
+    }
     let imported = import.run(&opened, file).await;
     progress("");
     Ok(imported?)
+}
+
+/// Keeps the replacement of the first shard from dropping the MQTT sessions unnoticed. Only `recover` can bring them back.
+async fn check_sessions(
+    client: &Router,
+    source: ImportSource,
+    args: &args::Import,
+) -> Result<(), Failure> {
+    let ImportSource::Backup(mut reader, _) = source else { return Ok(()) };
+    let (mut sessions, mut head_created) = (0, None);
+    // The import reports a damaged file.
+    while let Ok(Some(SavedKey { item, .. })) = reader.next_key() {
+        match ParsedKey::of(&item.key) {
+            Some(ParsedKey::Session(_, SessionPart::Progress)) => sessions += 1,
+            Some(ParsedKey::Head) => head_created = Some(item.created),
+            _ => {}
+        }
+    }
+    if sessions == 0 {
+        return Ok(());
+    }
+    let options = ReadOptions::default().timeout(args.common.request.timeout);
+    let head = Listing::new(client, Get::system(Range::Key(head_key())), options).all().await?;
+    if head.first().map(|it| it.created) == head_created {
+        return Ok(());
+    }
+    let what = format!(
+        "the backup has {}, which shard 1 has lost and an import cannot restore. Those devices must subscribe again, and \
+         lose their queued messages",
+        counted(sessions, "MQTT session")
+    );
+    if !args.yes && !args.dry_run {
+        return Err(Failure::refused(format!("nothing was written: {what}")).hint(
+            "add --yes to accept that. To keep the sessions, replace all shards, as docs/runbooks/shard-lost.md describes",
+        ));
+    }
+    print_message(&format!("warning: {what}"));
+    Ok(())
 }
 
 /// The import that these arguments describe.

@@ -288,6 +288,40 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
 }
 
 #[test]
+fn the_other_shards_say_that_a_recovered_shard_waits_for_its_resume() {
+    let mut cluster = start(2, 0);
+    lose_state(&mut cluster, 2);
+    let advice = format!("quorate shard resume 2 --server {}", addresses(&cluster, 2));
+    expect(&run(&cluster, "status"), 7, "it was recovered, and waits");
+    assert!(quorate_harness::stdout(&run(&cluster, "doctor")).contains(&advice));
+    ok(&cluster, &format!("{} --yes", advice.strip_prefix("quorate ").unwrap()));
+    ok(&cluster, "write 2/k new");
+}
+
+#[test]
+fn a_new_first_shard_does_not_drop_the_mqtt_sessions_unnoticed() {
+    let mut cluster = start(2, 1);
+    let port = quorate_harness::free_pair().to_string();
+    cluster.fleet_mut(1).kill(0);
+    cluster.start_machine(1, 0, &["--mqtt", &format!("127.0.0.1:{port}")]);
+    let subscribe =
+        ["-h", "127.0.0.1", "-p", &port, "-c", "-i", "valve", "-q", "1", "-t", "valve", "-E"];
+    wait_until("it has a session", || {
+        Command::new("mosquitto_sub").args(subscribe).output().unwrap().status.success()
+    });
+    ok(&cluster, "backup all.jsonl");
+    let import = "import all.jsonl --shard 1 --missing-only";
+    ok(&cluster, import);
+
+    cluster.fleet_mut(1).kill(0);
+    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 3));
+    expect(&run_at(&cluster, 2, &replace), 0, "shard resume 1");
+    expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "");
+    expect(&run_at(&cluster, 2, import), 3, "the backup has 1 MQTT session");
+    expect(&run_at(&cluster, 2, &format!("{import} --yes")), 0, "imported 1 key");
+}
+
+#[test]
 fn neither_side_can_leave_disputed_addresses() {
     let mut cluster = start(2, 2);
     cluster.fleet_mut(2).kill(0);

@@ -46,6 +46,8 @@ pub struct ShardHealth {
     pub ranges: Vec<Range>,
     /// The cluster of a machine that answers at the addresses instead of the shard. An empty machine has the default id.
     pub other_cluster: Option<ClusterId>,
+    /// Whether a recovery of the shard answers there, of which the shard map does not know yet.
+    pub is_recovered: bool,
 }
 
 impl ShardsHealth {
@@ -266,7 +268,8 @@ impl ShardHealth {
         };
         let others = found.iter().map(|(_, it)| it.disk.cluster);
         let other_cluster = others.filter(|it| *it != links.cluster()).max();
-        Ok(Self { id, addresses, health, status, ranges, other_cluster })
+        let is_recovered = found.iter().any(|(_, it)| it.lineage.succeeds(links.cluster()));
+        Ok(Self { id, addresses, health, status, ranges, other_cluster, is_recovered })
     }
 
     /// Returns the shard's findings as the client of another shard sees them. That client's own shard is available.
@@ -285,7 +288,13 @@ impl ShardHealth {
         };
         let finding =
             kinds::SHARD_UNAVAILABLE.found(format!("{id} is unavailable ({why}); {lost}"));
-        let see = format!("see `quorate doctor --server {}`", self.addresses.join(","));
+        let servers = self.addresses.join(",");
+        if self.is_recovered {
+            return vec![
+                finding.remedy(format!("run `quorate shard resume {} --server {servers}`", id.0)),
+            ];
+        }
+        let see = format!("see `quorate doctor --server {servers}`");
         vec![if self.health.reached() { finding.remedy(see) } else { finding }]
     }
 
@@ -296,6 +305,9 @@ impl ShardHealth {
             return self.health.outage();
         }
         Some(match self.other_cluster {
+            _ if self.is_recovered => {
+                "it was recovered, and waits for `quorate shard resume`".to_owned()
+            }
             None => "none of its machines answers".to_owned(),
             Some(it) if it == ClusterId::default() => "only empty machines answer".to_owned(),
             Some(other) => format!("cluster {other} runs at its addresses"),
@@ -314,6 +326,7 @@ impl ShardHealth {
         let node = self.health.newest_state();
         let is_displaced = |it: &Finding| it.code == kinds::SHARD_DISPLACED.code;
         match &self.status {
+            _ if self.is_recovered => "suspended",
             _ if self.health.is_unknown() => "unknown",
             _ if self.outage().is_some() => "down",
             Some(status) if status.is_suspended => "suspended",
