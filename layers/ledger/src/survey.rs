@@ -34,6 +34,8 @@ pub struct LedgerSurvey {
     /// Verified evidence of lies, at most one piece per key. A key can belong to a machine that has since been
     /// replaced.
     pub evidence: BTreeMap<PublicKey, Evidence>,
+    /// Whether `f + 1` machines have returned the same result for a weak read.
+    pub answers_weak_reads: bool,
 }
 
 /// The survey's result for one machine.
@@ -141,7 +143,7 @@ impl LedgerSurvey {
                 session.hear_of_file(*seat, &status.amendments);
             }
         }
-        Self { file, machines, evidence }
+        Self { file, machines, evidence, answers_weak_reads: false }
     }
 
     /// Asks all machines for the same keys at the same revision.
@@ -164,6 +166,7 @@ impl LedgerSurvey {
         else {
             return;
         };
+        self.answers_weak_reads = true;
         for (machine, answer) in self.machines.iter_mut().zip(&answers) {
             // A machine whose history no longer reaches back to `at` answers at its newest revision.
             let is_newer = matches!(answer, Some(Found::Read(revision, _)) if *revision > at);

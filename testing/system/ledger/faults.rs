@@ -183,6 +183,36 @@ fn with_two_of_four_down_weak_reads_work_and_the_rest_says_why_not() {
 }
 
 #[test]
+fn the_keys_are_exported_although_one_of_two_survivors_has_missed_a_replacement() {
+    let mut parties = Parties::start();
+    parties.ok("write early 1");
+    parties.wait_for_block(2);
+    parties.kill(1);
+    let replace = format!("replace 4 {} --force", parties.keygen(5));
+    parties.serve(5, &[]);
+    parties.ok(&replace);
+    parties.ok("write late 2");
+    (3..=5).for_each(|number| parties.kill(number));
+    parties.serve(1, &[]);
+    wait_until("it answers", || parties.status()["machines"][0]["state"] == "behind");
+    for line in ["status", "read late --timeout 1s"] {
+        let output = parties.run(line);
+        assert!(
+            output.status.code() == Some(5) && !stderr(&output).contains("still work"),
+            "{output:?}"
+        );
+    }
+    parties.exits(5, "export keys --level weak --timeout 1s", "use --from");
+    let export = |number| format!("export - --from {}", parties.data(number).display());
+    parties.exits(3, &export(1), "ends before the last replacement");
+    let exported = parties.ok(&export(2));
+    assert!(exported.lines().count() == 2 && exported.contains("late"), "{exported}");
+    parties.kill(2);
+    flip(&parties.data(2).join("blocks"), 50);
+    parties.exits(3, &format!("export - --from {}", parties.data(2).display()), "is damaged");
+}
+
+#[test]
 fn status_notices_that_no_block_is_decided() {
     let mut parties = Parties::start();
     (2..=3).for_each(|number| parties.kill(number));

@@ -499,7 +499,7 @@ impl Call {
                  needs a writer's key with remaining quota";
         } else if !matches!(self.task, Task::Permissions(_))
             && quorum > file.weak_quorum()
-            && answering >= file.weak_quorum()
+            && self.tally.common_revision(file.weak_quorum()).is_some()
         {
             why += "\nreads with --level weak still work";
         }

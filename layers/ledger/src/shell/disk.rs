@@ -67,6 +67,12 @@ pub enum DiskError {
          machine a new directory and key, and run `quorate ledger replace`"
     )]
     VotesLost(PathBuf),
+    #[error(
+        "block {1} in {0} is damaged, or belongs to another ledger; check --ledger, or use another machine's directory"
+    )]
+    BadBlock(PathBuf, Height),
+    #[error("{0} ends before the last replacement of a machine; use another machine's directory")]
+    MissedReplacement(PathBuf),
 }
 
 /// Creates a machine's key in its directory, unless one exists. Returns the public key.
@@ -77,6 +83,35 @@ pub fn make_key(dir: &Path) -> Result<PublicKey, DiskError> {
         quorate_disk::replace(dir, KEY, text.as_bytes()).map_err(DirError::at(dir))?;
     }
     Ok(read_key(dir)?.0.public())
+}
+
+/// Verifies and replays the blocks in a machine's directory, and changes nothing there. `progress` gets each height.
+pub fn replay(
+    dir: &Path,
+    file: &LedgerFile,
+    progress: impl Fn(Height),
+) -> Result<State, DiskError> {
+    let path = dir.join(BLOCKS);
+    let opened = fs::metadata(&path).and_then(|it| RecordFile::reopen(&path, it.len()));
+    let blocks = opened.map_err(DirError::at(&path))?;
+    let mut state = State::new(file, Limits::REAL);
+    let mut at = 0;
+    loop {
+        at = match records::read::<Decided>(&blocks, at).map_err(DirError::at(&path))? {
+            Read::Record(decided, next) if state.check_decided(&decided).is_ok() => {
+                state.apply(&decided.block);
+                progress(state.tip().height);
+                next
+            }
+            Read::End => break,
+            _ => return Err(DiskError::BadBlock(path, state.next_height())),
+        };
+    }
+    // Retired keys may have forged a history. A block of their successors vouches for all blocks before it.
+    if state.confirmed_file().has_retired_keys(file) {
+        return Err(DiskError::MissedReplacement(path));
+    }
+    Ok(state)
 }
 
 /// Returns the secret key, and the remaining text of the key file.

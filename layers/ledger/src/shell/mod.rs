@@ -26,7 +26,7 @@ use quorate_transport::{Accepted, Listener, Service, serve_channel};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-pub use disk::{DiskError, make_key};
+pub use disk::{DiskError, make_key, replay};
 pub use runner::Report;
 
 use crate::core::Config;

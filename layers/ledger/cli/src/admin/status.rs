@@ -18,6 +18,18 @@ use crate::connect::FoundLedger;
 /// A machine that lags by more blocks than this is reported as catching up.
 const LAG_BLOCKS_MAX: u64 = 200;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Ok,
+    Down,
+    Behind,
+    Isolated,
+    Differs,
+    Forked,
+    Lied,
+}
+
 pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
     let ledger = FoundLedger::require(&args.which)?.connect()?;
     show(&ledger, args.timeout, args.output.format()).await.map(|()| Code::Done)
@@ -31,17 +43,17 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     let height = survey.vouched().map(|(height, _)| height);
     let states: Vec<_> =
         survey.machines.iter().map(|it| state(&survey, it, height.unwrap_or_default())).collect();
-    let count = |wanted: &[&str]| states.iter().filter(|(word, _)| wanted.contains(word)).count();
+    let count = |wanted: &[State]| states.iter().filter(|(word, _)| wanted.contains(word)).count();
     let answering = survey.statuses().count();
-    let lying = count(&["lied", "differs"]);
-    let faulty = file.machines() - count(&["ok"]);
+    let lying = count(&[State::Lied, State::Differs]);
+    let faulty = file.machines() - count(&[State::Ok]);
     let is_stalled = survey.vouched_by(|status| status.is_stalled) == Some(true);
-    let able = answering - count(&["behind", "forked"]);
+    let able = answering - count(&[State::Behind, State::Forked]);
     // The ledger is available even if only one machine can reach a quorum. That machine decides blocks, and the other
     // machines fetch the blocks from it.
     let serves = incoming(&survey).is_none()
         && able >= file.strong_quorum()
-        && able > count(&["isolated"])
+        && able > count(&[State::Isolated])
         && !is_stalled;
     print_data(match format {
         Format::Json => json_line(status_json(&survey, &states, serves)),
@@ -54,7 +66,8 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
         .hint("start the machines that are down, or connect the new one with the others; a replacement cannot be cancelled"));
     }
     if !serves {
-        let weak = if height.is_some() { "; reads with --level weak still work" } else { "" };
+        let weak =
+            if survey.answers_weak_reads { "; reads with --level weak still work" } else { "" };
         let all = file.machines();
         let quorum = file.strong_quorum();
         let few = match (answering < quorum, is_stalled) {
@@ -69,7 +82,7 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
             "deciding a block needs {quorum} of the {all} machines, but {few}{weak}"
         )));
     }
-    if count(&["forked"]) > 0 {
+    if count(&[State::Forked]) > 0 {
         return Err(Failure::new(
             Code::Degraded,
             "a machine reports that the ledger has forked; run `quorate ledger audit`",
@@ -102,8 +115,9 @@ fn incoming(survey: &LedgerSurvey) -> Option<&Member> {
 /// Returns whether healthy machines that hear each other can decide blocks without this seat.
 pub(super) fn can_spare(survey: &LedgerSurvey, seat: Seat) -> bool {
     let (height, _) = survey.vouched().unwrap_or_default();
-    let others =
-        survey.statuses().filter(|(it, _)| it.seat != seat && state(survey, it, height).0 == "ok");
+    let others = survey
+        .statuses()
+        .filter(|(it, _)| it.seat != seat && state(survey, it, height).0 == State::Ok);
     let mut able: Vec<_> = others.map(|(it, status)| (it.member.key, &status.hears)).collect();
     while let Some(at) = able.iter().position(|(own, hears)| {
         let reached = able.iter().filter(|(key, _)| key == own || hears.contains(key));
@@ -114,40 +128,37 @@ pub(super) fn can_spare(survey: &LedgerSurvey, seat: Seat) -> bool {
     !able.is_empty()
 }
 
-/// Returns a machine's state as one word for programs, and an explanation for people.
-fn state(
-    survey: &LedgerSurvey,
-    machine: &SurveyedMachine,
-    height: Height,
-) -> (&'static str, String) {
+/// Returns a machine's state for programs, and an explanation for people.
+fn state(survey: &LedgerSurvey, machine: &SurveyedMachine, height: Height) -> (State, String) {
     match (survey.evidence.get(&machine.member.key), machine.differs, &machine.status) {
-        (Some(evidence), ..) => ("lied", format!("there is proof that it has {evidence}")),
-        (_, Some(how), _) => ("differs", how.to_owned()),
-        (.., Err(why)) => ("down", why.to_string()),
-        (.., Ok(status)) if status.has_seen_fork => {
-            ("forked", "it reports that the other machines have a different history".to_owned())
-        }
+        (Some(evidence), ..) => (State::Lied, format!("there is proof that it has {evidence}")),
+        (_, Some(how), _) => (State::Differs, how.to_owned()),
+        (.., Err(why)) => (State::Down, why.to_string()),
+        (.., Ok(status)) if status.has_seen_fork => (
+            State::Forked,
+            "it reports that the other machines have a different history".to_owned(),
+        ),
         (.., Ok(status)) if status.amendments.file_number() < survey.file.number() => {
             let why = "it has an old ledger file; if it does not catch up, restart it with the \
                 current one";
-            ("behind", why.to_owned())
+            (State::Behind, why.to_owned())
         }
         (.., Ok(status))
             if status.round.is_none()
                 || status.is_behind
                 || status.height.plus(LAG_BLOCKS_MAX) < height =>
         {
-            ("behind", "it is catching up".to_owned())
+            (State::Behind, "it is catching up".to_owned())
         }
         (.., Ok(status)) if status.hears.len() + 1 < survey.file.strong_quorum() => (
-            "isolated",
+            State::Isolated,
             format!("it is connected to only {} of the other machines", status.hears.len()),
         ),
-        _ => ("ok", String::new()),
+        _ => (State::Ok, String::new()),
     }
 }
 
-fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> String {
+fn to_text(survey: &LedgerSurvey, states: &[(State, String)], given: u32) -> String {
     let file = &survey.file;
     let name = file.name();
     let fingerprint = file.fingerprint();
@@ -176,8 +187,8 @@ fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> Stri
         survey.machines.iter().zip(states)
     {
         let block = status.as_ref().map_or("-".to_owned(), |it| it.height.to_string());
-        let state =
-            if detail.is_empty() { (*word).to_owned() } else { format!("{word}: {detail}") };
+        let word = format!("{word:?}").to_lowercase();
+        let state = if detail.is_empty() { word } else { format!("{word}: {detail}") };
         rows.push([
             seat.to_string(),
             member.address.clone(),
@@ -194,7 +205,7 @@ struct MachineJson<'a> {
     machine: String,
     address: &'a str,
     key: PublicKey,
-    state: &'a str,
+    state: State,
     detail: &'a str,
     block: Option<u64>,
     round: Option<u32>,
@@ -218,7 +229,7 @@ struct StatusJson<'a> {
 
 fn status_json<'a>(
     survey: &'a LedgerSurvey,
-    states: &'a [(&str, String)],
+    states: &'a [(State, String)],
     serves: bool,
 ) -> StatusJson<'a> {
     let machines = survey.machines.iter().zip(states).map(|(sighting, (state, detail))| {
@@ -228,7 +239,7 @@ fn status_json<'a>(
             machine: seat.to_string(),
             address: &member.address,
             key: member.key,
-            state,
+            state: *state,
             detail,
             block: status.map(|it| it.height.0),
             round: status.and_then(|it| it.round),

@@ -101,6 +101,10 @@ pub(crate) enum DataCommand {
         /// Only keys with this prefix
         #[arg(long, default_value = "")]
         prefix: String,
+        /// Verify and replay the blocks in one machine's data directory, instead of asking the machines. The newest
+        /// writes are missing if that machine lacks them
+        #[arg(long, value_name = "DIR")]
+        from: Option<PathBuf>,
         #[command(flatten)]
         request: Request,
     },

@@ -23,6 +23,9 @@ pub(crate) async fn run(command: DataCommand) -> Result<Code, Failure> {
     let (request, receipt) = command.request();
     let _trace = logging::trace_only("client", &request.tracing);
     let found = FoundLedger::require(&request.ledger.which)?;
+    if let DataCommand::Export { file, force, prefix, from: Some(dir), .. } = &command {
+        return ranges::export_from(dir, &found.file, (file, *force), prefix).map(|()| Code::Done);
+    }
     let mut session = CommandSession {
         ledger: found.connect()?,
         options: request.options(),

@@ -13,8 +13,9 @@ use quorate_client::Revision;
 use quorate_client::router::command::{
     CommandError, Get, Lifetime, Operation, Range, Txn, TxnResult,
 };
-use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
+use quorate_ledger::shell::replay;
+use quorate_ledger::{Error, LedgerFile};
 use quorate_protocol::units::counted;
 
 use super::session::CommandSession;
@@ -131,11 +132,34 @@ pub(super) async fn export(
     let mut file = BackupFile::create(path, force)?;
     let mut listing = session.ledger.list(Get::of(Range::prefix(&prefix.into())), session.options);
     let mut count = 0;
-    while let Some(items) = listing.next().await.map_err(failure)? {
+    let unavailable = |error| {
+        failure(error).hint("if too few machines are left, use --from with the directory of one")
+    };
+    while let Some(items) = listing.next().await.map_err(unavailable)? {
         count += items.len() as u64;
         file.write(item_lines(&items, false, Format::Json).as_bytes(), count)?;
     }
     file.finish(count, &AsOf::Revision(listing.revision().expect("a page was read")), 0)
+}
+
+pub(super) fn export_from(
+    dir: &Path,
+    ledger: &LedgerFile,
+    (path, force): (&Path, bool),
+    prefix: &str,
+) -> Result<(), Failure> {
+    let mut file = BackupFile::create(path, force)?;
+    let state = replay(dir, ledger, |height| progress(&format!("verified block {height}")));
+    progress("");
+    let state = state.map_err(Failure::refused)?;
+    let range = Range::prefix(&prefix.into());
+    let mut count = 0;
+    for item in state.store().items(&range).filter(|it| !it.key.is_system()) {
+        count += 1;
+        file.write(item_lines(&[item], false, Format::Json).as_bytes(), count)?;
+    }
+    print_message(&format!("{} has the blocks up to {}", dir.display(), state.tip().height));
+    file.finish(count, &AsOf::Revision(state.store().revision()), 0)
 }
 
 pub(super) async fn import(
