@@ -266,9 +266,12 @@ impl Logins {
             Some(name) if passwords::is_recent(name, password, &visitor.origin) => check().await?,
             _ => self.in_turn(visitor, (credentials, text), check()).await?,
         };
-        match known {
-            Some(known) => Ok(known),
-            None => Err(reject(visitor, name.as_ref()).await),
+        match (known, &name) {
+            (Some(known), _) => Ok(known),
+            (None, Some(name)) if !matches!(self.user(name).await, Ok(None)) => {
+                Err(reject(visitor, Some(name)).await)
+            }
+            (None, _) => Err(reject(visitor, None).await),
         }
     }
 

@@ -104,11 +104,9 @@ pub(crate) fn digest_of(password: &str) -> u64 {
     HASHER.hash_one(password)
 }
 
-/// Writes a wrong password to the audit log, and delays the response. `name` is `None` if the client sent an invalid
-/// user name.
+/// Writes a wrong password to the audit log, and delays the response. `name` is `None` if there is no such user.
 pub async fn reject_password(name: Option<&Name>, from: &Origin) {
-    let name = name.map_or("with an invalid name", Name::as_str);
-    let why = format!("rejected a login: wrong password for user {name}");
+    let why = format!("rejected a login: {}", audit::wrong_password(name));
     audit::refusal(from, &Principal::Unauthenticated, why);
     // A request holds memory during the delay, which the other clients of a proxy need. So only some are delayed.
     let account = accounts().of(&Principal::Unauthenticated, from.ip());

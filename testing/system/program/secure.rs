@@ -357,7 +357,7 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     // A user name must not be able to forge a log line.
     let forger = quorate_harness::connect_as([&machine.server], with("a\nforged", "wrong")).await;
     let forger = forger.unwrap();
-    let is_logged = || machine.log().contains("wrong password for user with an invalid name");
+    let is_logged = || machine.log().contains("no such user");
     let deadline = Instant::now() + quorate_harness::TIMEOUT;
     let mut was_refused = false;
     while !(was_refused && is_logged()) {

@@ -2,14 +2,14 @@
 //!
 //! Logins and refusals are rate limited, because otherwise any client could fill the disk. Lines beyond an allowance are
 //! dropped, and the next line that is written reports how many. Each user and each source address also has a few lines of
-//! its own, so that a flood from others does not hide it.
+//! its own, so that a flood from others does not hide it. A login that only repeats a recent one is logged at the level `debug`.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Principal, Serial};
+use quorate_protocol::access::{AUDIT, Name, Principal, Serial};
 
 use super::owner::{Owner, SourceAddress};
 use crate::sync::Mutex;
@@ -25,6 +25,18 @@ const LINE_CHARS_MAX: usize = 400;
 const OWN_BURST: u32 = 10;
 const OWN_INTERVAL: Duration = Duration::from_secs(10);
 const OWNERS_MAX: usize = 256;
+
+/// For this long after a login was logged, an equal one from the same host is a repetition.
+const LOGIN_REPEATS_FOR: Duration = Duration::from_secs(3_600);
+
+/// The maximum number of logins that are remembered. At the limit, all are forgotten.
+const LOGINS_REMEMBERED_MAX: usize = 16_384;
+
+/// The time at which each recent login was logged, by its host, its certificate, its text, and its principal, which
+/// includes the version of the password.
+type LoggedLogins = BTreeMap<(IpAddr, Option<Serial>, String, String), Instant>;
+
+static LOGGED_LOGINS: Mutex<LoggedLogins> = Mutex::new(BTreeMap::new());
 
 /// Each kind of entry has its own allowances, so that a flood of one kind does not hide the others.
 static ANONYMOUS_REFUSALS: Mutex<LogAllowance> = Mutex::new(LogAllowance::FULL);
@@ -81,9 +93,24 @@ pub fn login(from: &Origin, who: &Principal, what: impl Display) {
     if !matches!(who, Principal::User(_) | Principal::Observer) {
         return;
     }
-    let Some((line, left_out)) = line(&LOGINS, (from, who), &what) else { return };
     let certificate = from.certificate_text();
-    tracing::info!(target: AUDIT, address = %from, %certificate, left_out, "{who} {line}");
+    let login = (from.ip(), from.certificate, format!("{who} {what}"), format!("{who:?}"));
+    if LOGGED_LOGINS.lock().get(&login).is_some_and(|at| at.elapsed() < LOGIN_REPEATS_FOR) {
+        return tracing::debug!(target: AUDIT, address = %from, %certificate, "{}", login.2);
+    }
+    let Some((line, left_out)) = line(&LOGINS, (from, who), &login.2) else { return };
+    tracing::info!(target: AUDIT, address = %from, %certificate, left_out, "{line}");
+    let mut logged = LOGGED_LOGINS.lock();
+    if logged.len() >= LOGINS_REMEMBERED_MAX {
+        logged.clear();
+    }
+    logged.insert(login, Instant::now());
+}
+
+/// Describes a failed login. `user` is `None` unless the user exists, because any other name may be a mistyped password.
+#[must_use]
+pub fn wrong_password(user: Option<&Name>) -> String {
+    user.map_or_else(|| "no such user".to_owned(), |name| format!("wrong password for user {name}"))
 }
 
 /// Logs a change of users, settings or machines. `event` says how far the change has come.

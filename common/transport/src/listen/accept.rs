@@ -389,6 +389,7 @@ impl Acceptor {
         hello::send_salt(stream, Status::Welcome, salt).await?;
         let mut key = PasswordKey([0; 32]);
         stream.read_exact(&mut key.0).await?;
+        let name = name.filter(|_| user.is_some());
         let who = name.clone().zip(user).and_then(|(name, user)| key.log_in(name, &user));
         let (status, outcome) = match who {
             Some(who) => match self.begin_calls(Service::Kv, who, dialer, slot) {
@@ -396,8 +397,7 @@ impl Acceptor {
                 Err(full) => (Status::Busy, Err(AcceptError::new(dialer, full))),
             },
             None => {
-                let name = name.as_ref().map_or("with an invalid name", Name::as_str);
-                let wrong = AcceptError::audit(dialer, format!("wrong password for user {name}"));
+                let wrong = AcceptError::audit(dialer, audit::wrong_password(name.as_ref()));
                 sleep(WRONG_PASSWORD_DELAY).await;
                 (Status::WrongPassword, Err(wrong))
             }

@@ -105,7 +105,7 @@ impl LoginState {
                 return Ok(who);
             }
         }
-        let name = users.iter().find(|name| self.user(name).is_some()).or(users.last());
+        let name = users.iter().find(|name| self.user(name).is_some());
         reject_password(name, from).await;
         Err(Reason::BadUserNameOrPassword)
     }

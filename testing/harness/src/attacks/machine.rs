@@ -62,7 +62,13 @@ impl Machine {
     /// Starts a one-machine cluster without TLS. The users root, alice and bob have passwords, and alice and bob have
     /// the role `app`.
     pub async fn with_passwords() -> Self {
-        let machine = Self::plain().await;
+        Self::with_passwords_and(&[]).await
+    }
+
+    /// Like [`with_passwords`](Self::with_passwords), with more options for `quorate serve`.
+    pub async fn with_passwords_and(more: &[&str]) -> Self {
+        let mut machine = Self::new(Rc::new(tempfile::tempdir().unwrap()), "first", false);
+        machine.start_alone(more).await;
         machine.add_users(&[]);
         machine
     }

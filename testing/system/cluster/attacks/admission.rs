@@ -87,7 +87,7 @@ fn wrong_passwords_hold_up_no_other_user_of_their_proxy() {
 #[test]
 fn a_guess_does_not_make_a_known_password_wait_for_a_check() {
     block_on(async {
-        let machine = Machine::with_passwords().await;
+        let machine = Machine::with_passwords_and(&["--log", "info,quorate::audit=debug"]).await;
         let read = |password| {
             web::get(&machine.http, "/v1/kv?prefix=app/", &web::basic("bob", password)).0
         };
@@ -570,7 +570,7 @@ fn the_audit_log_has_logins_tokens_and_denials_with_their_address_and_certificat
         };
         assert_eq!(count(&["address=127.0.0.", "certificate="]), entries.len(), "{log}");
         assert_eq!(count(&["user alice was issued a token", "address=127.0.0.1:"]), 1, "{log}");
-        assert_eq!(count(&["user alice logged in with a token", "address=127.0.0.2:"]), 2, "{log}");
+        assert_eq!(count(&["user alice logged in with a token", "address=127.0.0.2:"]), 1, "{log}");
         assert_eq!(
             count(&["denied", "user alice", "address=127.0.0.2:", "certificate=none"]),
             2,

@@ -120,7 +120,7 @@ fn an_unauthenticated_client_gets_no_body_read_and_no_name_logged() {
         let long = web::basic(&"x".repeat(10_000), "wrong");
         assert_eq!(web::get(&machine.http, "/v1/kv", &long).0, 401);
         let log = machine.log();
-        assert!(log.contains("wrong password for user") && !log.contains(&"x".repeat(40)), "{log}");
+        assert!(log.contains("no such user") && !log.contains(&"x".repeat(40)), "{log}");
     });
 }
 
