@@ -111,6 +111,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
         Command::Run(args) => client(&args.connect.clone(), shell::run(args)),
         Command::Status(args) => client(&args.connect.clone(), status::status(args)),
+        Command::Events(args) => client(&args.connect.clone(), admin::events::events(args)),
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
         }

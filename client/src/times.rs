@@ -57,7 +57,7 @@ impl Times {
         let disk = ms(self.timing.disk_us);
         format!(
             "network;dur={network:.2}, queue;dur={queue:.2}, disk;dur={disk:.2}, majority;dur={majority:.2};desc=\"{}\", apply;dur={apply:.2}",
-            self.last()
+            self.timing.completed_by()
         )
     }
 
@@ -72,34 +72,6 @@ impl Times {
         ]
     }
 
-    fn last(&self) -> String {
-        match self.timing.last {
-            NodeId(0) => "an earlier attempt".to_owned(),
-            node => node.to_string(),
-        }
-    }
-
-    fn cause(&self) -> String {
-        let Self { coordinator, timing: Timing { last, disk_us, majority_us, .. }, .. } = *self;
-        let [network, queue, majority, apply] = self.parts_ms();
-        if network >= queue + majority + apply {
-            "the client's way to the coordinator, including connecting and retries".to_owned()
-        } else if apply > queue + majority {
-            format!("applying entries on {coordinator}")
-        // Behind one slow batch, a change waits about as long as for its own.
-        } else if queue > 2.0 * majority {
-            format!("other requests in the queue of {coordinator}")
-        } else if last == coordinator {
-            format!("the disk of {coordinator}")
-        } else if disk_us == majority_us {
-            format!("the member {last}, and the disk of {coordinator} was no faster")
-        } else if disk_us > majority_us / 2 {
-            format!("the disk of {coordinator}, and {last} was no faster")
-        } else {
-            format!("the member {last}, its disk or its network")
-        }
-    }
-
     /// Describes the times, and names the longest wait. `slowest` is the address that delayed connecting, with the delay.
     #[must_use]
     pub fn describe(&self, slowest: Option<(impl Display, Duration)>) -> String {
@@ -108,14 +80,13 @@ impl Times {
             Some((address, _)) => {
                 format!("the machine {address}, while looking for the coordinator")
             }
-            None => self.cause(),
+            None if network >= queue + majority + apply => {
+                "reaching the coordinator: connecting, retries, or a failover that `quorate events` shows".to_owned()
+            }
+            None => self.timing.longest_wait(self.coordinator),
         };
-        format!(
-            "took {:.1} ms: network {network:.1}, queue {queue:.1}, majority {majority:.1} (own disk {:.1}, completed by {}), apply {apply:.1}\nlongest wait: {cause}",
-            self.total.as_secs_f64() * 1e3,
-            ms(self.timing.disk_us),
-            self.last(),
-        )
+        let total = self.total.as_secs_f64() * 1e3;
+        format!("took {total:.1} ms: network {network:.1}, {}\nlongest wait: {cause}", self.timing)
     }
 }
 

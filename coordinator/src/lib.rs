@@ -41,6 +41,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::events::TakeoverReason;
 use quorate_protocol::ids::{Epoch, LeaseId, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
@@ -271,7 +272,9 @@ impl Core {
                 if matches!(self.phase, Phase::Idle)
                     && known.newest == (Promise { epoch, coordinator: self.me }) =>
             {
-                self.resign(step, self.stopping);
+                let reason =
+                    if self.stopping { TakeoverReason::Stopping } else { TakeoverReason::Stuck };
+                self.resign(step, reason);
             }
             (_, Some(Answer::Settings(Ok(settings)))) => self.learn_settings(settings),
             // If the response was lost, the call is retried on a later tick.
@@ -414,7 +417,7 @@ impl Core {
     /// Discards the local state and resigns, because the state is corrupt or differs from the majority's.
     fn resign_damaged(&mut self, step: &mut StepContext<'_>) {
         step.effects.push(Effect::DiscardState);
-        self.resign(step, false);
+        self.resign(step, TakeoverReason::Damaged);
         self.step_down(None, step.effects);
     }
 
@@ -493,7 +496,7 @@ impl Core {
     fn stop(&mut self, step: &mut StepContext<'_>) {
         self.stopping = true;
         if !matches!(self.phase, Phase::Idle) {
-            self.resign(step, true);
+            self.resign(step, TakeoverReason::Stopping);
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::copies::Copies;
 use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::events::TakeoverReason;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, RegistryRequest};
@@ -134,7 +135,7 @@ impl Core {
             return;
         }
         if self.membership.nodes.is_removed(self.me) && self.has_successor(step.now) {
-            return self.resign_once(step, true);
+            return self.resign_once(step, TakeoverReason::Removed);
         }
         let View { epoch, members, .. } = &self.view;
         let silent = members.without(self.me).filter(|node| self.is_evictable(node, step.now));
@@ -145,7 +146,8 @@ impl Core {
         let evicted = silent.filter(|node| !next.contains(node));
         let epoch = *epoch;
         let coordinator = self.me;
-        let proposal = Proposal { epoch, coordinator, members: next, evicted };
+        let proposal =
+            Proposal { epoch, coordinator, members: next, evicted, stalled: Members::default() };
         self.membership.proposed = Some((proposal.clone(), step.now));
         step.effects.push(Effect::AskServer(RegistryRequest::ProposeMembers { proposal }));
     }

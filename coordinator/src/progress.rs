@@ -1,5 +1,6 @@
 //! Tells slow progress from none. A coordinator resigns only if another one could do better.
 
+use quorate_protocol::events::TakeoverReason;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{RegistryRequest, Resignation};
 use quorate_protocol::time::Moment;
@@ -74,7 +75,11 @@ impl Core {
         let is_long_ago = |at: Moment| step.now >= at + self.settings.resign_after_ms;
         let is_log_stuck = |since| is_long_ago(since) || self.is_own_log_outrun(step.now, since);
         if is_long_ago(self.progress_at) || own_log.is_some_and(is_log_stuck) {
-            self.resign_once(step, false);
+            let is_slow = |since| step.now >= since + self.settings.suspect_after_ms;
+            let has_slow_log = own_log.is_some_and(is_slow);
+            let reason =
+                if has_slow_log { TakeoverReason::DiskStalled } else { TakeoverReason::Stuck };
+            self.resign_once(step, reason);
         }
     }
 
@@ -88,15 +93,15 @@ impl Core {
     }
 
     /// Resigns, unless this coordinator has resigned recently.
-    pub(super) fn resign_once(&mut self, step: &mut StepContext<'_>, leaving: bool) {
+    pub(super) fn resign_once(&mut self, step: &mut StepContext<'_>, reason: TakeoverReason) {
         if self.resigned_at.is_none_or(|at| step.now >= at + self.settings.resign_after_ms) {
-            self.resign(step, leaving);
+            self.resign(step, reason);
         }
     }
 
-    pub(super) fn resign(&mut self, step: &mut StepContext<'_>, leaving: bool) {
+    pub(super) fn resign(&mut self, step: &mut StepContext<'_>, reason: TakeoverReason) {
         self.resigned_at = Some(step.now);
-        let resignation = Resignation { epoch: self.view.epoch, node: self.me, leaving };
+        let resignation = Resignation { epoch: self.view.epoch, node: self.me, reason };
         step.effects.push(Effect::AskServer(RegistryRequest::Resign { resignation }));
     }
 }

@@ -17,7 +17,8 @@ impl Core {
         let live = self.streams.peers.iter().filter(|(_, stream)| is_fresh(stream));
         let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
         let shard = step.replica.store.and_then(Store::shard_identity);
-        let live = Live { claim: self.claim(), positions: positions.collect(), shard };
+        let live =
+            Live { claim: self.claim(), positions: positions.collect(), shard, worked_ago: None };
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
     }
 

@@ -71,6 +71,7 @@ use quorate_golden_scripts::{Args, ScriptResult, directory, members, parse, prom
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::events::TakeoverReason;
 use quorate_protocol::ids::{ClientId, Epoch, Fingerprint, Index, NodeId, RequestNumber, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
@@ -354,7 +355,8 @@ impl Runner {
                 (Asked::Activate { view: claim }, Answer::Activate(answer))
             }
             "resigned" => {
-                let resignation = Resignation { epoch, node: coordinator, leaving: false };
+                let resignation =
+                    Resignation { epoch, node: coordinator, reason: TakeoverReason::Stuck };
                 (Asked::Resign { resignation }, Answer::Resign(Err(refusal)))
             }
             "checked-in" => {
@@ -369,7 +371,8 @@ impl Runner {
             "proposed" => {
                 let members = Members::default();
                 let evicted = Members::default();
-                let proposal = Proposal { epoch, coordinator, members, evicted };
+                let proposal =
+                    Proposal { epoch, coordinator, members, evicted, stalled: Members::default() };
                 let answer = match lost || refused {
                     true => Err(refusal),
                     false => Ok(self.view(args.take()?, &args.rest()?)),
@@ -393,7 +396,7 @@ impl Runner {
                     }
                 }
                 let answer = LiveReply { settings: self.settings.clone(), nodes, newest };
-                let live = Live { claim, positions: Vec::new(), shard: None };
+                let live = Live { claim, positions: Vec::new(), shard: None, worked_ago: None };
                 let answer = if refused { Err(refusal) } else { Ok(answer) };
                 (Asked::ReportLive { live }, Answer::ReportLive(answer))
             }

@@ -31,7 +31,7 @@ groups:
           summary: "{{ $labels.instance }} is not ready: {{ $labels.code }}."
           action: "Run `quorate doctor`, or look up {{ $labels.code }} in docs/runbooks/troubleshooting.md."
       - alert: QuorateMachineNeedsAttention
-        expr: quorate_finding{code=~"certificate_expiring|port_certificate_expiring|member_slow|disk_slow|disk_low|connections_full|archive_failing|archive_gap"}
+        expr: quorate_finding{code=~"certificate_expiring|port_certificate_expiring|member_slow|disk_slow|disk_stalled|disk_low|connections_full|archive_failing|archive_gap"}
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -5,6 +5,7 @@ mod machine_table;
 mod observers;
 mod shard_table;
 pub(crate) mod doctor;
+pub(crate) mod events;
 #[cfg(test)]
 mod agreement;
 pub(crate) mod settings;

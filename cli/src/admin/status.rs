@@ -3,9 +3,10 @@
 //! The command prints a summary and one line for each machine, and `-v` adds protocol details. The exit code follows
 //! from the most severe finding.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_admin::health::{Health, ShardsHealth};
+use quorate_admin::health::{Health, Problem, ShardsHealth};
 use quorate_admin::{NoServer, Usage};
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
@@ -61,7 +62,7 @@ async fn show(client: &Router, target: &ClusterTarget, args: &Status) -> Result<
     print(&health, shards.as_ref(), &usage, format)?;
     if args.verbose && format == Format::Text && health.reached() {
         let cluster = cluster_details(&health);
-        let state = state_details(&health, &usage.costliest);
+        let state = state_details(&health, &usage);
         print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
     }
     judge(&health, shards.as_ref()).map_err(|failure| match health.reached() {
@@ -94,7 +95,7 @@ pub(super) fn text(health: &Health, shards: Option<&ShardsHealth>, usage: &Usage
         false => summary(health, &machines),
     };
     lines.extend(shards.map(shard_table::summary));
-    lines.extend(health.findings(shards).iter().filter_map(finding_line));
+    lines.extend(health.problems(shards).iter().map(problem_lines));
     let summary = lines.join("\n") + "\n";
     if health.is_of_observers() {
         return summary + &observers::text(health);
@@ -106,13 +107,21 @@ pub(super) fn text(health: &Health, shards: Option<&ShardsHealth>, usage: &Usage
     format!("{summary}\n{table}{}{shards}{gap}{quotas}", observers::text(health))
 }
 
-fn finding_line(finding: &Finding) -> Option<String> {
-    match finding.severity {
-        Severity::Advice => None,
+/// Formats a problem, and only the codes of the findings that follow from it.
+fn problem_lines(problem: &Problem) -> String {
+    let cause = &problem.cause;
+    let line = match problem.severity() {
         // The first line of the summary has the problem.
-        Severity::Unavailable => Some(format!("to do   {} [{}]", finding.remedy, finding.code)),
-        Severity::Warning => Some(format!("warning {finding}")),
-        Severity::Degraded | Severity::Unready => Some(format!("problem {finding}")),
+        Severity::Unavailable => format!("to do   {} [{}]", cause.remedy, cause.code),
+        Severity::Advice | Severity::Warning => format!("warning {cause}"),
+        Severity::Degraded | Severity::Unready => format!("problem {cause}"),
+    };
+    let codes = BTreeSet::from_iter(problem.effects.iter().map(|it| format!("[{}]", it.code)));
+    match Vec::from_iter(codes).join(" ") {
+        codes if codes.is_empty() => line,
+        codes => {
+            format!("{line}\n        `quorate doctor` explains what follows from this: {codes}")
+        }
     }
 }
 
@@ -236,7 +245,7 @@ fn cluster_details(health: &Health) -> String {
 }
 
 /// Formats the memory usage of the state and the access control status.
-fn state_details(health: &Health, costliest: &[UserCost]) -> String {
+fn state_details(health: &Health, Usage { costliest, work: all, .. }: &Usage) -> String {
     let Some(state) = health.newest_state() else { return String::new() };
     let parts = state.memory.parts().map(|(name, bytes)| format!("{name} {}", size(bytes)));
     let mut lines = vec![
@@ -245,7 +254,7 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
         format!("access  control is {}", if state.access_is_on { "on" } else { "off" }),
     ];
     if !costliest.is_empty() {
-        let all = costliest.iter().map(|cost| u128::from(cost.work)).sum::<u128>().max(1);
+        let all = u128::from(*all).max(1);
         let users = costliest.iter().map(|UserCost { user, work, bytes }| {
             format!("{user} (work {}%, memory {})", u128::from(*work) * 100 / all, size(*bytes))
         });

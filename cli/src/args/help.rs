@@ -39,7 +39,7 @@ pub(super) const GROUPS: [(&str, &str); 8] = [
     ("Backup, recovery and export", "backup verify recover export import sink"),
     (
         "Running a cluster",
-        "serve init server node observe ready status doctor settings machine shard upgrade",
+        "serve init server node observe ready status events doctor settings machine shard upgrade",
     ),
     ("Byzantine fault tolerance", "ledger"),
     (

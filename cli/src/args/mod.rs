@@ -139,6 +139,10 @@ pub(crate) enum Command {
     /// Exits with 5 if the cluster is unavailable. Exits with 7 if the cluster is degraded, for example if the store is
     /// full, or if a machine is down or not ready.
     Status(Status),
+    /// Show past failovers, outages and changes of the members, and how long writes paused
+    ///
+    /// The cluster keeps its last 64 events, also across restarts. Each shard has its own.
+    Events(Events),
     /// Show or change the cluster's configuration settings
     Settings(Settings),
     /// Manage cluster membership: add, remove, replace and drain machines
@@ -312,6 +316,18 @@ pub(crate) struct Status {
     /// Print the status every second until interrupted
     #[arg(short, long, env = "QUORATE_WATCH", value_parser = FalseyValueParser::new())]
     pub(crate) watch: bool,
+    /// The timeout for each process to respond, such as 500ms or 2s
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Events {
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
     /// The timeout for each process to respond, such as 500ms or 2s
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
     #[arg(value_parser = parse_timeout)]

@@ -19,13 +19,15 @@ const SHOWN_KEYS_MAX: usize = 3;
 struct LeaseJson {
     lease: String,
     ttl_ms: u64,
+    owner: Option<String>,
     keys: Vec<String>,
 }
 
 impl From<LeaseInfo> for LeaseJson {
     fn from(info: LeaseInfo) -> Self {
         let keys = info.keys.iter().map(|key| escaped(key.as_bytes())).collect();
-        Self { lease: info.lease.to_string(), ttl_ms: info.ttl.0, keys }
+        let owner = info.owner.map(|name| name.to_string());
+        Self { lease: info.lease.to_string(), ttl_ms: info.ttl.0, owner, keys }
     }
 }
 
@@ -67,10 +69,15 @@ fn line(lease: LeaseJson, format: Format) -> String {
     if format == Format::Json {
         return json_line(lease);
     }
-    let LeaseJson { lease, ttl_ms, keys } = lease;
+    let LeaseJson { lease, ttl_ms, owner, keys } = lease;
+    let owner = owner.map(|name| format!(" of {name}")).unwrap_or_default();
     let shown = keys[..keys.len().min(SHOWN_KEYS_MAX)].join(" ");
     let more = if keys.len() > SHOWN_KEYS_MAX { " ..." } else { "" };
-    format!("{lease}\t{}\t{}\t{shown}{more}\n", time::span(ttl_ms), counted(keys.len(), "key"))
+    format!(
+        "{lease}\t{}\t{}{owner}\t{shown}{more}\n",
+        time::span(ttl_ms),
+        counted(keys.len(), "key")
+    )
 }
 
 async fn revoke(

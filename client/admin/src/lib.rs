@@ -4,6 +4,7 @@
 //! * `operator`: RPCs to individual servers and nodes.
 //! * `access`: reads and changes users and roles.
 //! * [`health`]: assesses a cluster from the status reports of its processes.
+//! * [`events`]: tells the record of failovers and of changes of the members.
 //! * [`membership`]: adds, removes, replaces and drains machines.
 //! * [`users`]: changes users and revokes certificates on all shards.
 //! * [`quotas`]: sets quotas and reports their usage.
@@ -21,6 +22,7 @@
 mod operator;
 mod access;
 pub mod health;
+pub mod events;
 pub mod membership;
 pub mod users;
 pub mod whoami;

@@ -21,6 +21,8 @@ pub struct Usage {
     /// The users with the highest cost. Each node measures cost separately, and this list has each user's maximum over
     /// all nodes.
     pub costliest: Vec<UserCost>,
+    /// The work of all users, including those that are not listed.
+    pub work: u64,
     /// The fullest quotas, sorted by prefix.
     pub quotas: Vec<Quota>,
     pub quota_count: u64,
@@ -51,8 +53,10 @@ impl Usage {
         let mut all = Vec::new();
         let mut quotas = Vec::new();
         let mut quota_count = 0;
+        let mut work = 0;
         for (is_newest, metrics) in calls.join_all().await {
             let Ok(metrics) = metrics else { continue };
+            work = work.max(metrics.work);
             all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));
             if is_newest {
                 quota_count = metrics.quota_count;
@@ -67,7 +71,8 @@ impl Usage {
         let mut seen = BTreeSet::new();
         all.retain(|cost| seen.insert(cost.user.clone()));
         all.truncate(COSTLIEST_MAX);
-        Self { costliest: all, quotas, quota_count }
+        let work = work.max(all.iter().fold(0, |sum, cost| cost.work.saturating_add(sum)));
+        Self { costliest: all, work, quotas, quota_count }
     }
 
     /// Returns the complete output of `status --json`.

@@ -19,6 +19,7 @@
 //! * [`units`]: durations and sizes as people type them.
 //! * [`invariant!`]: asserts an invariant of the protocol.
 //! * [`metrics`], [`finding`]: the metrics that a node reports, and the problems that a process or a cluster has.
+//! * [`events`]: the record of takeovers and of changes of the members.
 //! * [`rpc`]: the messages, by service.
 
 pub mod ids;
@@ -47,4 +48,5 @@ pub mod seeded;
 mod invariant;
 pub mod metrics;
 pub mod finding;
+pub mod events;
 pub mod rpc;

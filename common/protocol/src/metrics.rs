@@ -102,6 +102,8 @@ pub struct Metrics {
     /// The users who have caused the most work on this node, in descending order.
     #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
     pub costliest: Vec<UserCost>,
+    /// The work of all users on this node.
+    pub work: u64,
     /// The [`FULLEST_MAX`] fullest quotas, sorted by prefix.
     pub quotas: Vec<QuotaUsage>,
     /// The number of all quotas.

@@ -31,6 +31,7 @@ impl Store {
         assert!(self.execution.is_none(), "the entry before is finished first");
         self.periods.note(entry_id, time);
         self.entry_cost = 0;
+        self.entry_surcharge = 0;
         let cost_before = self.cost();
         if let Some(result) = self.admit(entry_id, &author, token, &command) {
             self.finish_entry(entry_id);
@@ -90,7 +91,7 @@ impl Store {
             Command::Access(changes) => match self.before_access_change() {
                 Ok(()) => {
                     if self.is_limited(&request.who) {
-                        self.entry_cost += cost::OWN_PASSWORD;
+                        self.entry_surcharge = cost::OWN_PASSWORD;
                     }
                     self.change_access(changes, &request.origin)
                 }

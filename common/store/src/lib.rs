@@ -190,6 +190,8 @@ pub struct Store {
     cost: Cell<u64>,
     /// The cost of the last entry, or of the entry in progress.
     entry_cost: u64,
+    /// A cost that only slows the entry's user down, and does not count as work.
+    entry_surcharge: u64,
     /// The cost of each user's requests so far.
     work: RefCell<BTreeMap<Name, u64>>,
     turn: Turn,
@@ -236,6 +238,7 @@ impl Store {
             scanned: Cell::new(0),
             cost: Cell::new(0),
             entry_cost: 0,
+            entry_surcharge: 0,
             work: RefCell::default(),
             turn: Turn::default(),
         }
@@ -317,7 +320,7 @@ impl Store {
     /// Returns the cost of the last entry, including the cost of sending its result.
     #[must_use]
     pub fn entry_cost(&self) -> u64 {
-        self.entry_cost
+        self.entry_cost + self.entry_surcharge
     }
 
     /// Returns a revision after which no user or role has changed.

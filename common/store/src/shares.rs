@@ -197,6 +197,12 @@ impl Store {
         *work.entry(user.clone()).or_default() += cost;
     }
 
+    /// Returns the work of all users since this state was loaded.
+    #[must_use]
+    pub fn work(&self) -> u64 {
+        self.work.borrow().values().fold(0, |sum, work| sum.saturating_add(*work))
+    }
+
     /// Returns the users who have caused the most work since this state was loaded, in descending order.
     #[must_use]
     pub fn costliest(&self) -> Vec<UserCost> {

@@ -173,7 +173,12 @@ fn registries() {
     check_numbered("directory", true, |n| answer(RegistryResponse::Nodes(directory(n))));
     check("positions", |n| {
         let claim = Promise { epoch: Default::default(), coordinator: NodeId(1) };
-        let live = Live { claim, positions: vec![(NodeId(1), EntryId::ZERO); n], shard: None };
+        let live = Live {
+            claim,
+            positions: vec![(NodeId(1), EntryId::ZERO); n],
+            shard: None,
+            worked_ago: None,
+        };
         request(RegistryRequest::ReportLive { live })
     });
     check("coordinator_info", |n| {

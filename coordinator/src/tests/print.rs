@@ -60,7 +60,7 @@ fn ask_server(request: &RegistryRequest) -> String {
             format!("live {} {}", live.claim.epoch, floors.join(" "))
         }
         RegistryRequest::Resign { resignation: it } => {
-            format!("resign {}{}", it.epoch, if it.leaving { " leaving" } else { "" })
+            format!("resign {}{}", it.epoch, if it.is_leaving() { " leaving" } else { "" })
         }
         other => unreachable!("a coordinator does not ask {other:?}"),
     }

@@ -6,12 +6,11 @@
 //! * `admin`: users, roles and settings.
 //! * `cursors`: the positions of readers.
 //! * `trace`: records a timeline.
-//! * `events`, `charts`: the history that this machine records, even while no dashboard is open.
+//! * `charts`: the history that this machine records, even while no dashboard is open.
 
 mod leases;
 mod admin;
 mod cursors;
-mod events;
 mod charts;
 pub(crate) mod trace;
 
@@ -22,9 +21,9 @@ use std::time::Duration;
 use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use quorate_admin::Operator;
 use quorate_admin::health::{Health, ShardsHealth};
 use quorate_admin::json::to_json;
+use quorate_admin::{Operator, events};
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_gateway::PAGE_BYTES;
@@ -34,7 +33,6 @@ use serde_json::Value as Json;
 use tokio::time::timeout;
 
 use self::charts::{Charts, Sample, TimeRange};
-use self::events::Events;
 use crate::caller::HttpCaller;
 use crate::problem::{Code, Problem};
 use crate::{CLUSTER_TIMEOUT, metrics};
@@ -42,22 +40,20 @@ use crate::{CLUSTER_TIMEOUT, metrics};
 /// The total timeout for all calls made for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The interval at which the cluster is polled for events and chart points. Each poll wakes every machine.
+/// The interval at which the cluster is polled for chart points. Each poll wakes every machine.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Records the cluster's recent events and metrics.
+/// Records the cluster's recent metrics.
 #[derive(Default)]
 pub(crate) struct Recorder {
-    events: Mutex<Events>,
     charts: Mutex<Charts>,
 }
 
 impl Recorder {
-    /// Polls the cluster forever, for the events and the charts.
+    /// Polls the cluster forever, for the charts.
     pub(crate) async fn run(&self, client: &Router) -> Infallible {
         loop {
             let health = Health::take(client, CLUSTER_TIMEOUT).await;
-            self.events.lock().observe(&health);
             let sample = sample(client, &health).await;
             self.charts.lock().add(now_ms(), sample, health.outage().is_none());
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -85,8 +81,9 @@ pub(crate) async fn cluster(
     }
     all["name"] = to_json(&caller.gateway.config.cluster_name);
     all["user"] = to_json(client.acts_for().as_ref().and_then(|who| Some(who.name()?.as_str())));
+    all["problems"] = to_json(health.problems(shards.as_ref()));
     all["outage"] = to_json(health.outage());
-    all["events"] = recorder.events.lock().json();
+    all["events"] = health.server().iter().flat_map(|it| &it.events).map(events::json).collect();
     // The charts are built from metrics, which not every user may see.
     let range = TimeRange::named(parameters(&uri)["range"].as_str());
     all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json(range)));

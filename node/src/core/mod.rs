@@ -160,6 +160,11 @@ impl Core {
         Some(since_complete.max(since_majority))
     }
 
+    /// Returns when the state last had every entry that its coordinator had committed.
+    pub(crate) fn complete_at(&self) -> Option<Moment> {
+        self.freshness.complete_at
+    }
+
     /// Returns whether this node has heard from no majority of the members for longer than `time`.
     pub(crate) fn lacks_majority(&self, now: Moment, time: Millis) -> bool {
         let me = self.node().filter(|_| self.view().is_some());

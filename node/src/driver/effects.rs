@@ -5,6 +5,7 @@ use bytes::Bytes;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_coordinator::streams::FEED_BYTES_MAX;
 use quorate_coordinator::takeover::PULL_BYTES_MAX;
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::Applied;
@@ -93,6 +94,7 @@ impl Driver {
             Effect::Copy(order) => self.transfer_from(order),
             Effect::AbortTransfer => self.abort_transfer("another coordinator has taken over"),
             Effect::Appointed(appointment) => {
+                self.watch_for_pauses();
                 self.work
                     .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Appointed(appointment)));
             }
@@ -200,7 +202,10 @@ impl Driver {
             CoordinatorEffect::Activated(view) => {
                 self.work.push_back(QueuedEvent::Node(Event::Activated(view)));
             }
-            CoordinatorEffect::AskServer(request) => self.out.push(Output::AskServer(request)),
+            CoordinatorEffect::AskServer(mut request) => {
+                self.add_observations(&mut request);
+                self.out.push(Output::AskServer(request));
+            }
             CoordinatorEffect::Reply { call, reply } => {
                 self.answer(call, Response::Kv(reply));
             }
@@ -214,7 +219,11 @@ impl Driver {
             CoordinatorEffect::DiscardState => {
                 self.work.push_back(QueuedEvent::Node(Event::Damaged));
             }
-            CoordinatorEffect::Serving { .. } | CoordinatorEffect::SteppedDown { .. } => {}
+            CoordinatorEffect::Serving { epoch, .. } => {
+                self.commits_again(Promise { epoch, coordinator: self.me() }, true);
+                self.report_pauses();
+            }
+            CoordinatorEffect::SteppedDown { .. } => {}
         }
     }
 }

@@ -20,6 +20,7 @@
 //! * `transfers`: both ends of snapshot transfers.
 //! * `checkpoints`: decides when to write a checkpoint and when to shorten the log.
 //! * `overflow`: slows down writers while the history takes too much memory.
+//! * `pauses`: measures how long writes have paused.
 //! * `rest`: decides when an idle node can tick less often.
 
 mod message;
@@ -37,6 +38,7 @@ mod lock_turns;
 mod transfers;
 mod checkpoints;
 mod overflow;
+mod pauses;
 mod rest;
 #[cfg(test)]
 mod tests;
@@ -146,6 +148,7 @@ pub struct Driver {
     transfers: Transfers,
     checkpoints: Checkpoints,
     rations: overflow::Rations,
+    pauses: pauses::Pauses,
     log_bytes: u64,
     part_bytes: usize,
     supported_version: u32,
@@ -191,6 +194,7 @@ impl Driver {
             transfers: Transfers::default(),
             checkpoints,
             rations: overflow::Rations::default(),
+            pauses: pauses::Pauses::default(),
             log_bytes,
             part_bytes,
             supported_version,
@@ -332,6 +336,12 @@ impl Driver {
             Some(RegistryResponse::CheckIn(Err(why @ RegistryError::UnknownNode { .. }))) => {
                 return self.out.push(Output::Fail(why.to_string()));
             }
+            Some(RegistryResponse::ProposeMembers(Ok(_))) => self.watch_for_pauses(),
+            Some(RegistryResponse::ReportPause(Ok(()))) => {
+                if let RegistryRequest::ReportPause { report } = &request {
+                    self.pauses.reported(report);
+                }
+            }
             _ => {}
         }
         let settings = match answer.as_deref() {
@@ -350,6 +360,8 @@ impl Driver {
         self.work.push_back(QueuedEvent::Node(Event::Tick));
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Tick));
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
+        self.watch_for_pauses();
+        self.report_pauses();
         self.reader().tick();
         self.answer_observers();
         self.on_tick();

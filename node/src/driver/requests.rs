@@ -194,6 +194,7 @@ impl Driver {
             let info = |(lease, found): (LeaseId, &Lease)| LeaseInfo {
                 lease,
                 ttl: found.ttl,
+                owner: None,
                 keys: Vec::new(),
             };
             return match who.name().filter(|_| !is_administrator) {
@@ -213,7 +214,13 @@ impl Driver {
         } else {
             0
         });
-        vec![LeaseInfo { lease, ttl: found.ttl, keys: keys.filter(may_read).cloned().collect() }]
+        let owner = found.owner.clone().filter(|_| may_use);
+        vec![LeaseInfo {
+            lease,
+            ttl: found.ttl,
+            owner,
+            keys: keys.filter(may_read).cloned().collect(),
+        }]
     }
 
     /// Sends the local coordinator a query that a majority must confirm.

@@ -334,6 +334,7 @@ impl Clients {
             has_caught_up: host.caught_up_store().is_some(),
             disk_free_bytes: free_bytes(&self.data),
             log_write_us: meter.recent_log_write_us(),
+            log_waits_for: meter.log_waits_for(),
             tick_delay_us: meter.recent_tick_delay_us(),
             round_trips: meter.best_round_trips(),
             late_shares: meter.late_shares(),

@@ -28,6 +28,8 @@ pub(super) struct Facts {
     pub(super) disk_free_bytes: Option<u64>,
     /// The 99th percentile of the recent log writes.
     pub(super) log_write_us: Option<u64>,
+    /// The time for which the oldest unfinished log write has been waiting.
+    pub(super) log_waits_for: Duration,
     /// The 99th percentile of the delays of the core thread's recent ticks.
     pub(super) tick_delay_us: Option<u64>,
     /// The shortest recent round trip to each node.
@@ -62,7 +64,7 @@ pub(super) fn of(status: &NodeStatus, settings: &Settings, facts: &Facts) -> Vec
     let slow = short_of_processor(settings, facts).or_else(|| slow_disk(settings, facts));
     let drained = facts.is_drained.then(|| kinds::MACHINE_DRAINED.found("the machine was drained"));
     let network = slow_network(status, settings, facts).or_else(|| lossy_network(status, facts));
-    let disk = [slow, low_disk(status, settings, facts)];
+    let disk = [stalled_disk(settings, facts).or(slow), low_disk(status, settings, facts)];
     [suspended.or_else(|| standing(status, facts)), displaced, differing, store(status)]
         .into_iter()
         .chain(disk)
@@ -109,6 +111,15 @@ fn store(status: &NodeStatus) -> Option<Finding> {
         finding.remedy(FEWER_LEASES)
     } else {
         finding
+    })
+}
+
+fn stalled_disk(settings: &Settings, facts: &Facts) -> Option<Finding> {
+    let waits = facts.log_waits_for;
+    (waits > Duration::from(settings.suspect_after_ms) * 2).then(|| {
+        let seconds = waits.as_secs_f32();
+        kinds::DISK_STALLED
+            .found(format!("a write has been waiting for the disk for {seconds:.1} s"))
     })
 }
 
@@ -199,7 +210,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 19] = [
+        let table: [(Change, &str); 20] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));
@@ -226,6 +237,7 @@ mod tests {
             (|it, _| it.live_bytes = 801, "store_filling"),
             (|it, _| it.live_bytes = 1_001, "store_full"),
             (|_, facts| facts.log_write_us = Some(1_000_000), "disk_slow"),
+            (|_, facts| facts.log_waits_for = Duration::from_secs(2), "disk_stalled"),
             (
                 |_, facts| {
                     (facts.log_write_us, facts.tick_delay_us) = (Some(1_000_000), Some(500_000));

@@ -15,6 +15,7 @@ use quorate_transport::Traced as _;
 use quorate_transport::admission::limits::limits;
 
 use super::heartbeats::RoundTrip;
+use super::slow_log::{SLOW, SlowLog};
 use crate::core::event::Ticket;
 
 /// The maximum number of batches, and of log writes, that are tracked at a time.
@@ -80,6 +81,11 @@ pub(super) struct Meter {
     last_member: NodeId,
     apply_began: Option<Instant>,
     recent_log: Recent,
+    slow_requests: SlowLog,
+    slow_writes: SlowLog,
+    slow_ticks: SlowLog,
+    /// The end and the length of the last long time in which this thread did not run.
+    stopped: Option<(Instant, Duration)>,
     tick_delays: Histogram,
     recent_ticks: Recent,
     /// The round trips of the last heartbeats to each node, newest first, each with the time of its end.
@@ -111,8 +117,26 @@ impl Meter {
     /// Records that this write and all earlier ones are durable.
     pub(super) fn log_is_written(&mut self, ticket: Ticket) {
         while let Some((_, began)) = self.log_writes.pop_front_if(|(at, _)| *at <= ticket) {
-            record(&mut self.meters.log, began.elapsed());
+            let took = began.elapsed();
+            record(&mut self.meters.log, took);
+            if took >= SLOW
+                && !self.was_stopped_since(began)
+                && let Some(left_out) = self.slow_writes.take(began + took, took)
+            {
+                let left_out = (left_out > 0).then_some(left_out);
+                tracing::warn!(
+                    left_out,
+                    "slow disk: writing the log on this machine took {} ms",
+                    took.as_millis()
+                );
+            }
         }
+    }
+
+    /// Returns for how long the oldest unfinished log write has been waiting.
+    pub(super) fn log_waits_for(&self) -> Duration {
+        let began = self.log_writes.front().map(|(_, began)| *began);
+        began.filter(|it| !self.was_stopped_since(*it)).map(|it| it.elapsed()).unwrap_or_default()
     }
 
     /// Returns the 99th percentile of the recent log writes.
@@ -122,6 +146,25 @@ impl Meter {
 
     pub(super) fn tick_is_late_by(&mut self, delay: Duration) {
         record(&mut self.tick_delays, delay);
+        if delay >= SLOW / 2 {
+            self.stopped = Some((Instant::now(), delay));
+        }
+        if delay >= SLOW * 2
+            && let Some(left_out) = self.slow_ticks.take(Instant::now(), delay)
+        {
+            let left_out = (left_out > 0).then_some(left_out);
+            let ms = delay.as_millis();
+            tracing::warn!(
+                left_out,
+                "slow process: this node was frozen, starved or busy for {ms} ms"
+            );
+        }
+    }
+
+    /// Returns whether this thread has not run for most of the time since `began`. Neither a disk nor another node is then
+    /// to blame for that time.
+    pub(super) fn was_stopped_since(&self, began: Instant) -> bool {
+        self.stopped.is_some_and(|(until, length)| length.min(until - began) > began.elapsed() / 2)
     }
 
     /// Returns the 99th percentile of the delays of recent ticks.
@@ -229,6 +272,10 @@ impl Meter {
         self.meters.counts.elections += u64::from(before.is_some_and(|it| it != coordinator));
     }
 
+    pub(super) fn coordinator(&self) -> NodeId {
+        self.coordinator.unwrap_or_default()
+    }
+
     /// Returns the collected metrics, together with statistics about the node and the machine.
     pub(super) fn results(
         &mut self,
@@ -252,6 +299,7 @@ impl Meter {
         Metrics {
             counts,
             costliest: store.map(Store::costliest).unwrap_or_default(),
+            work: store.map_or(0, Store::work),
             quotas: store.map(Store::fullest_quotas).unwrap_or_default(),
             quota_count: store.map_or(0, Store::quota_count) as u64,
             now_ms: now_ms(),
@@ -278,8 +326,7 @@ impl Meter {
         };
         let total = asked.at.elapsed();
         record(histogram, total);
-        let mut queue = Duration::ZERO;
-        let mut commit = Duration::ZERO;
+        let mut measured = None;
         if let KvResponse::Change(ChangeReply::Applied { entry_id, timing, .. }) = response {
             // Changes are answered in order. A retry counts only the time since its own arrival.
             while self.batches.pop_front_if(|batch| batch.last < *entry_id).is_some() {}
@@ -288,8 +335,8 @@ impl Meter {
                 && *committed >= asked.at
             {
                 let began = asked.at.max(*ordered);
-                queue = began - asked.at;
-                commit = *committed - began;
+                let queue = began - asked.at;
+                let commit = *committed - began;
                 record(&mut self.meters.queue, queue);
                 let disk = synced.map_or(commit, |at| commit.min(at - began));
                 let short = |took: Duration| u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
@@ -300,11 +347,11 @@ impl Meter {
                     apply_us: short(total.saturating_sub(queue + commit)),
                     last: *last,
                 };
+                measured = Some(*timing);
             }
         }
-        let slow = &self.meters.slow;
-        if slow.len() < SLOW_MAX || slow.last().is_some_and(|it| it.total_us < micros(total)) {
-            self.remember(asked, [total, queue, commit]);
+        if total >= SLOW {
+            self.note_slow(asked, total, measured);
         }
     }
 
@@ -313,19 +360,40 @@ impl Meter {
         self.meters.slow.retain(|it| it.at_ms >= oldest);
     }
 
-    fn remember(&mut self, asked: PendingRequest, [total, queue, commit]: [Duration; 3]) {
-        let key = asked.key.map(|key| key.to_string()).unwrap_or_default();
-        let key: String = key.chars().take(KEY_CHARS_MAX).collect();
-        let at_ms = now_ms();
+    /// Logs a slow request, and keeps it for the dashboard.
+    fn note_slow(&mut self, asked: PendingRequest, total: Duration, timing: Option<Timing>) {
+        let key = match asked.key {
+            // The key of a user who does not exist may be a mistyped password.
+            Some(key) if key.is_system() => "of a system key".to_owned(),
+            Some(key) => {
+                format!("\"{}\"", String::from_iter(key.to_string().chars().take(KEY_CHARS_MAX)))
+            }
+            None => "without a key".to_owned(),
+        };
+        let what = format!("{} {key}", asked.what.trim_start_matches("store."));
+        if let Some(left_out) = self.slow_requests.take(asked.at + total, total) {
+            let left_out = (left_out > 0).then_some(left_out);
+            let parts = timing.map(|it| match self.was_stopped_since(asked.at) {
+                true => format!(": {it}; longest wait: this process"),
+                false => format!(": {it}; longest wait: {}", it.longest_wait(self.coordinator())),
+            });
+            let took_ms = total.as_secs_f64() * 1e3;
+            tracing::warn!(
+                left_out,
+                "slow request: {what} took {took_ms:.1} ms{}",
+                parts.unwrap_or_default()
+            );
+        }
         self.forget_old();
+        let Timing { queue_us, majority_us, apply_us, .. } = timing.unwrap_or_default();
         let slow = &mut self.meters.slow;
         slow.push(SlowRequest {
-            at_ms,
-            what: format!("{} {key}", asked.what.trim_start_matches("store.")),
+            at_ms: now_ms(),
+            what,
             total_us: micros(total),
-            queue_us: micros(queue),
-            commit_us: micros(commit),
-            apply_us: micros(total.saturating_sub(queue + commit)),
+            queue_us: queue_us.into(),
+            commit_us: majority_us.into(),
+            apply_us: apply_us.into(),
         });
         slow.sort_by_key(|it| std::cmp::Reverse(it.total_us));
         slow.truncate(SLOW_MAX);
@@ -364,6 +432,14 @@ fn micros(took: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_request_does_not_show_a_system_key() {
+        let mut meter = Meter::default();
+        let key = Some(Key::from(&b"\xff\xffuser/secret"[..]));
+        meter.note_slow(PendingRequest { at: Instant::now(), what: "store.read", key }, SLOW, None);
+        assert_eq!(meter.meters.slow[0].what, "read of a system key");
+    }
 
     #[test]
     fn what_another_coordinator_commits_is_not_measured() {

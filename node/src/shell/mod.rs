@@ -20,7 +20,7 @@
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections. `clients`: calls from clients. `gateways`: the gateways of this process.
 //! * [`observer`]: an observer's main loop and calls. This file has a node's main loop and calls.
-//! * `trace`: spans, events and log lines. `meter`: latency measurements. `findings`: the node's health.
+//! * `trace`: spans, events and log lines. `meter`, `slow_log`: latency measurements. `findings`: the node's health.
 
 mod heartbeats;
 pub(crate) mod directory;
@@ -38,6 +38,7 @@ mod process;
 mod registry;
 mod checkpoint_thread;
 mod serve;
+mod slow_log;
 mod ticks;
 mod trace;
 pub mod observer;

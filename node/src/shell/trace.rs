@@ -8,6 +8,7 @@
 //! If the process is not traced, nothing is stored here, and each span costs only the check of a flag.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_coordinator::Core as Coordinator;
@@ -33,6 +34,9 @@ const OPEN_SPANS_MAX: usize = 1 << 16;
 
 /// A larger batch says nothing about the speed of a member.
 const TIMED_BYTES_MAX: usize = 64 << 10;
+
+/// The usual time after which a silent node is reported.
+const SILENCE_NOTICED_AFTER: Duration = Duration::from_millis(500);
 
 /// Observes the driver: writes log lines, measures, and keeps the open spans if the process is traced.
 #[derive(Default)]
@@ -91,7 +95,8 @@ impl Probe for Timeline {
             Effect::AskServer(RegistryRequest::ReportCoordinator { report })
                 if self.is_news(report.epoch, None) =>
             {
-                tracing::warn!(epoch = report.epoch.0, vote = %report.vote, "the coordinator is silent");
+                let node = self.meter.coordinator();
+                tracing::warn!(%node, epoch = report.epoch.0, vote = %report.vote, "the coordinator is silent");
             }
             Effect::ReportNode(_, report) if self.is_news(report.epoch, Some(report.silent)) => {
                 tracing::warn!(node = %report.silent, "a node is silent");
@@ -143,11 +148,14 @@ impl Probe for Timeline {
                 tracing::error!(node = %to, "outvoted a node; its state differs and will be replaced");
             }
             CoordinatorEffect::AskServer(RegistryRequest::ProposeMembers { proposal }) => {
-                tracing::info!(members = %proposal.members, "proposing other members");
+                let evicts = (!proposal.evicted.is_empty())
+                    .then(|| tracing::field::display(&proposal.evicted));
+                tracing::info!(members = %proposal.members, evicts, "proposing other members");
             }
             CoordinatorEffect::AskServer(RegistryRequest::Resign { resignation }) => {
                 tracing::warn!(
                     epoch = resignation.epoch.0,
+                    reason = ?resignation.reason,
                     "resigning: the registry will appoint a coordinator"
                 );
             }
@@ -194,6 +202,13 @@ impl Timeline {
 
     /// Whether this silent node has not been logged yet in this epoch.
     fn is_news(&mut self, epoch: Epoch, silent: Option<NodeId>) -> bool {
+        // To a node that has just been frozen itself, all others seem silent.
+        if Instant::now()
+            .checked_sub(SILENCE_NOTICED_AFTER)
+            .is_some_and(|at| self.meter.was_stopped_since(at))
+        {
+            return false;
+        }
         self.silent.retain(|(reported, _)| *reported >= epoch);
         self.silent.insert((epoch, silent))
     }

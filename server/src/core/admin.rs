@@ -1,6 +1,7 @@
 //! The operator's commands.
 
 use quorate_protocol::access::Serial;
+use quorate_protocol::events::TakeoverReason;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
@@ -72,7 +73,7 @@ impl Core {
             let why = format!("{node} is the only member, so no other node can take over");
             return Err(RegistryError::BadCommand { why });
         }
-        self.resign(&Resignation { epoch, node, leaving: true })?;
+        self.resign(&Resignation { epoch, node, reason: TakeoverReason::Drained })?;
         if let Some((election, to)) = self.election.as_mut().zip(to) {
             election.votes.insert(node, to);
         }

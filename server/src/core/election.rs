@@ -412,6 +412,8 @@ impl Core {
     fn appoint_elected(&mut self, (winner, members): (NodeId, Members)) {
         let Some(election) = &mut self.election else { return };
         election.phase = Phase::Appointing;
+        let incumbent = self.state.active.as_ref().and_then(|it| election.fitness(it.coordinator));
+        self.state.journal.note_election(&election.votes, incumbent.is_some_and(Fitness::counts));
         invariant!(self.state.members().contains(winner), "INV-S4: {winner} is not a member");
         self.propose(members, winner, Kind::Elected);
         self.appoint();

@@ -23,6 +23,7 @@
 //! * `silence_reports`: reports of a silent coordinator.
 //! * `survey`, `election`: survey the nodes, choose a winner and appoint it, and try the next candidate if that fails.
 //! * `proposal`: membership changes, progress, activation, resignations and timeouts.
+//! * [`journal`]: the record of events.
 //! * `admin`: the operator's commands.
 //! * `queries`, `waiting`: calls that change no view, `report_live`, and the status.
 //!
@@ -44,6 +45,7 @@ mod silence_reports;
 mod survey;
 mod election;
 mod proposal;
+pub mod journal;
 mod admin;
 mod queries;
 mod waiting;
@@ -54,7 +56,8 @@ use quorate_protocol::ids::{Epoch, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
+use quorate_protocol::view::Members;
 
 use self::effect::{Effect, StopReason};
 use self::election::{Cause, Election};
@@ -94,13 +97,17 @@ pub struct Core {
     rng: SeededRng,
     /// The time of the current event.
     now: Moment,
+    /// The wall-clock time of the current event.
+    time: Timestamp,
+    /// The nodes that have registered from a new process since the cluster last worked.
+    restarted: Members,
     /// When this process started. Earlier contacts are not known.
     started: Moment,
     resumed: bool,
     stopped: bool,
     changed: bool,
-    /// Floors have increased since the state was last submitted for writing.
-    floors_rose: bool,
+    /// Floors have increased, or a pause was measured, since the state was last submitted for writing.
+    has_unsaved: bool,
     /// When the state was last submitted for writing.
     saved_at: Moment,
     /// Effects of the current event that need not wait for the disk.
@@ -135,11 +142,13 @@ impl Core {
             state,
             rng,
             now,
+            time: Timestamp::default(),
+            restarted: Members::default(),
             started: now,
             resumed: false,
             stopped: false,
             changed: false,
-            floors_rose: false,
+            has_unsaved: false,
             saved_at: now,
             immediate: Vec::new(),
             deferred: Vec::new(),
@@ -215,8 +224,8 @@ impl Core {
         if self.stopped {
             return;
         }
-        let floors_are_due = self.floors_rose && self.now >= self.saved_at + FLOORS_INTERVAL;
-        if std::mem::take(&mut self.changed) || floors_are_due {
+        let is_due = self.has_unsaved && self.now >= self.saved_at + FLOORS_INTERVAL;
+        if std::mem::take(&mut self.changed) || is_due {
             assert_eq!(
                 self.activation.is_some(),
                 self.state.proposed.is_some(),
@@ -227,7 +236,7 @@ impl Core {
                 self.state.members_of_views().iter().all(is_registered),
                 "members are registered"
             );
-            self.floors_rose = false;
+            self.has_unsaved = false;
             self.saved_at = self.now;
             let ticket = self.outbox.issue();
             effects.push(Effect::Persist(ticket, Box::new(self.state.clone())));
@@ -267,6 +276,10 @@ impl Core {
             Asked::Progress { view } => Answer::Progress(self.progress(view)),
             Asked::Activate { view } => Answer::Activate(self.activate(view)),
             Asked::ReportLive { live } => Answer::ReportLive(self.report_live(live)),
+            Asked::ReportPause { report } => {
+                self.record_pause(report);
+                Answer::ReportPause(Ok(()))
+            }
             Asked::Settings {} => Answer::Settings(Ok(self.state.settings.clone())),
             Asked::Set { change } => Answer::Set(self.set(&change)),
             Asked::Admin { command } => Answer::Admin(self.admin(command)),
@@ -294,7 +307,7 @@ impl Core {
     }
 
     /// Returns the durable state for modification, and marks it to be persisted. All changes must go through this
-    /// method, except increases of the floors.
+    /// method, except increases of the floors and the times of the journal.
     fn change(&mut self) -> &mut State {
         self.changed = true;
         &mut self.state

@@ -29,7 +29,7 @@ impl Core {
 
     /// Handles the active coordinator's proposal of a membership change.
     pub(super) fn propose_members(&mut self, proposal: Proposal) -> Result<View, RegistryError> {
-        let Proposal { epoch, coordinator, members, .. } = proposal;
+        let Proposal { epoch, coordinator, members, stalled, .. } = proposal;
         self.check_epoch(epoch)?;
         let Some(active) = self.state.active.as_ref() else { return Err(self.stale(epoch)) };
         if !self.state.is_incumbent(Promise { epoch, coordinator }) {
@@ -49,6 +49,7 @@ impl Core {
         let old = active.members.clone();
         self.check_members(&members, &old, coordinator)?;
         self.reports = None;
+        self.change().journal.note_stalled(stalled);
         Ok(self.propose(members, coordinator, Kind::Change))
     }
 
@@ -110,6 +111,7 @@ impl Core {
             // INV-S3: the proposal was replaced, and its progress no longer matters.
             return Err(self.stale(epoch));
         }
+        self.record_activation();
         self.change().activate();
         self.remove_unneeded();
         self.activation = None;
@@ -123,7 +125,7 @@ impl Core {
     /// Handles the resignation of the proposed or active coordinator. A resignation has the same weight as `r(n)`
     /// reports.
     pub(super) fn resign(&mut self, resignation: &Resignation) -> Result<(), RegistryError> {
-        let Resignation { epoch, node, leaving } = *resignation;
+        let Resignation { epoch, node, reason } = *resignation;
         self.check_epoch(epoch)?;
         let active = self.state.active.as_ref();
         let claim = Promise { epoch, coordinator: node };
@@ -140,7 +142,10 @@ impl Core {
             self.state.proposed.as_ref().is_some_and(|it| it.view.coordinator == node);
         let repeated = of_active && self.state.ended.is_some();
         if is_incumbent && !repeated {
-            self.change().ended = Some(if leaving { Ended::Leaving } else { Ended::Resigned });
+            let state = self.change();
+            state.ended =
+                Some(if resignation.is_leaving() { Ended::Leaving } else { Ended::Resigned });
+            state.journal.note_resignation(reason);
         }
         if is_proposed {
             self.withdraw();

@@ -13,7 +13,7 @@ impl Core {
     /// Handles the active coordinator's report of the live nodes and their floors. A deposed coordinator also gets a
     /// response, and learns from the newest epoch in it that it was replaced.
     pub(super) fn report_live(&mut self, live: Live) -> Result<LiveReply, RegistryError> {
-        let Live { claim, positions, shard } = live;
+        let Live { claim, positions, shard, worked_ago } = live;
         self.check_epoch(claim.epoch)?;
         if self.state.directory.contains_key(&claim.coordinator) {
             self.last_contact.insert(claim.coordinator, self.now);
@@ -24,6 +24,7 @@ impl Core {
                 settings.shard = shard;
                 settings.version += 1;
             }
+            self.note_working(worked_ago);
             let members = self.state.members();
             for (node, floor) in positions {
                 let Some(known) = self.state.directory.get_mut(&node) else { continue };
@@ -36,7 +37,7 @@ impl Core {
                     known.floor = floor;
                     // The floors are written later, and the response does not wait for that. If the write is lost, the
                     // older floors are still correct.
-                    self.floors_rose = true;
+                    self.has_unsaved = true;
                 }
             }
         }
@@ -123,6 +124,7 @@ impl Core {
             heard_ms_ago: heard_ms_ago.collect(),
             waiting_for: self.waiting_for(),
             leads: true,
+            events: self.state.journal.events.clone(),
             size: copies.size(&members) as u32,
             copies: copies.needed(&members) as u32,
             // The `member` module fills in the remaining fields.

@@ -222,8 +222,9 @@ impl Core {
         }
     }
 
-    /// Stores the current addresses of a returning node.
+    /// Stores the current addresses and the new process of a returning node.
     fn update_addresses(&mut self, node: NodeId, registering: &RegisterRequest) {
+        self.restarted = self.restarted.with(node);
         let state = self.change();
         let known = state.directory.get_mut(&node).expect("recognised above");
         known.address.clone_from(&registering.address);

@@ -12,6 +12,8 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use serde::{Deserialize, Serialize};
 
+use super::journal::Journal;
+
 /// The members of a registry: the disk id and the address of each.
 pub type RegistryMembers = BTreeMap<DiskId, String>;
 
@@ -46,6 +48,8 @@ pub struct State {
     pub ended: Option<Ended>,
     /// The view that waits for activation.
     pub proposed: Option<Proposed>,
+    /// The record of events.
+    pub journal: Journal,
 }
 
 /// The reason why a coordinator may not continue. The reason is durable, so that the election happens even if the
@@ -103,6 +107,7 @@ impl State {
             active: None,
             ended: None,
             proposed: None,
+            journal: Journal::default(),
         }
     }
 

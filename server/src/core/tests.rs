@@ -11,13 +11,14 @@
 //! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1  cluster=7
 //!                             marked=] [process=9] [certificate=1] [gone=]
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]
-//! propose EPOCH NODE MEMBER…
+//! propose EPOCH NODE MEMBER… [stalled=n3]
 //! progress EPOCH NODE           activate EPOCH NODE
+//! pause EPOCH NODE MS [began=] [ABSENT…]
 //! live EPOCH NODE [shard=2] [n1=1.5 …]
 //! set NAME VALUE                revoke CERTIFICATE
 //! remove NODE…                  replace SERVER SERVER
 //! drain NODE [to=n2]            
-//! nodes, coordinator, settings, status, check-in NODE
+//! nodes, coordinator, settings, status, events, check-in NODE
 //! answer NODE… [position=1.2 promised=e1/n1 marked= leaving= unregistered=
 //!               disk=z survey=3]
 //! no_listener NODE…             the address refuses connections
@@ -40,16 +41,17 @@ use goldenscript::{Command, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, promise, run_all};
 use quorate_protocol::access::Serial;
 use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::events::{ClusterEvent, Pause, TakeoverReason};
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId, ProcessId, ShardId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
 use quorate_protocol::rpc::registry::{
-    AdminCommand, Identity, Live, Proposal, RegisterRequest, RegistryError, RegistryRequest,
-    RegistryResponse, Report, Resignation, SettingChange,
+    AdminCommand, Identity, Live, PauseReport, Proposal, RegisterRequest, RegistryError,
+    RegistryRequest, RegistryResponse, Report, Resignation, SettingChange,
 };
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::ShardIdentity;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_protocol::view::{Members, Registration};
 
 use self::invariants::{Sent, check_change};
@@ -61,6 +63,7 @@ use crate::core::state::RegistryMembers;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const TICK: Millis = Millis(10);
+const CLOCK_AT_START: u64 = 1_000_000;
 
 /// The simulated environment of one server.
 struct Runner {
@@ -105,6 +108,7 @@ impl Runner {
             self.sent.calls.push(*call);
         }
         let mut effects = Vec::new();
+        self.core.set_time(Timestamp(CLOCK_AT_START + self.now.0 / 1_000));
         self.core.step(self.now, event, &mut effects);
         let mut output = String::new();
         for effect in effects {
@@ -295,7 +299,10 @@ impl Runner {
                 resignation: Resignation {
                     epoch: args.take()?,
                     node: args.take()?,
-                    leaving: args.flag("leaving"),
+                    reason: match args.flag("leaving") {
+                        true => TakeoverReason::Stopping,
+                        false => TakeoverReason::Stuck,
+                    },
                 },
             },
             "propose" => RegistryRequest::ProposeMembers {
@@ -303,6 +310,7 @@ impl Runner {
                     epoch: args.take()?,
                     coordinator: args.take()?,
                     evicted: Members::default(),
+                    stalled: args.key("stalled")?.into_iter().collect(),
                     members: args.rest()?,
                 },
             },
@@ -314,8 +322,21 @@ impl Runner {
                     .key("shard")?
                     .map(|id| ShardIdentity { id: ShardId(id), state_machine_version: 2 });
                 RegistryRequest::ReportLive {
-                    live: Live { claim, positions: positions(args)?, shard },
+                    live: Live {
+                        claim,
+                        positions: positions(args)?,
+                        shard,
+                        worked_ago: Some(Millis(0)),
+                    },
                 }
+            }
+            "pause" => {
+                let claim = claim(args)?;
+                let began_epoch = args.flag("began");
+                let length = Millis(args.take()?);
+                let pause = Pause { length, is_bound: false, absent: args.rest()? };
+                let report = PauseReport { claim, began_epoch, pause, ago: Millis(0) };
+                RegistryRequest::ReportPause { report }
             }
             "settings" => RegistryRequest::Settings {},
             "set" => RegistryRequest::Set {
@@ -380,6 +401,7 @@ impl Runner {
                 self.core.reaches_too_few_nodes()
             ),
             "state" => self.state(),
+            "events" => self.core.state().journal.events.iter().map(describe_event).collect(),
             other => return Err(format!("no command {other}").into()),
         })
     }
@@ -491,6 +513,15 @@ fn difference(before: &State, after: &State) -> String {
     text
 }
 
+fn describe_event(event: &ClusterEvent) -> String {
+    let ClusterEvent { at, epoch, kind, pause, times, .. } = event;
+    let pause = pause.as_ref().map(|Pause { length, is_bound, absent }| {
+        format!("{}{length} without {absent}", if *is_bound { "at most " } else { "" })
+    });
+    let kind = format!("{kind:?}").replace("NodeId", "n").replace(['(', ')'], "");
+    format!("{}ms {epoch} {kind} x{times}, pause {}\n", at.0 - CLOCK_AT_START, show(pause))
+}
+
 fn describe_settings(settings: &Settings) -> String {
     let mut text = format!("settings version {}", settings.version);
     if let Some(shard) = settings.shard {
@@ -529,6 +560,7 @@ fn describe(answer: &RegistryResponse) -> String {
         Answer::ReportCoordinator(result)
         | Answer::Resign(result)
         | Answer::Progress(result)
+        | Answer::ReportPause(result)
         | Answer::Admin(result) => or_error(result, |()| "done".to_owned()),
         Answer::ProposeMembers(result) | Answer::Activate(result) => {
             or_error(result, ToString::to_string)

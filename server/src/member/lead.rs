@@ -214,6 +214,7 @@ impl RegistryMember {
         let Role::Leader(lead) = &mut self.role else { return };
         let Some(core) = &mut lead.core else { return };
         let mut effects = Vec::new();
+        core.set_time(self.time);
         core.step(self.now, event, &mut effects);
         let last_ask = self.last_ask;
         for effect in effects {

@@ -42,7 +42,7 @@ use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::rpc::registry::{Refusal, RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use self::delays::Delays;
 use self::follow::Campaign;
@@ -189,6 +189,8 @@ pub struct RegistryMember {
     start: Start,
     rng: SeededRng,
     now: Moment,
+    /// The wall-clock time, for the core's record of events.
+    time: Timestamp,
     role: Role,
     /// The servers of an existing registry that has contacted this server. Set only if this server is empty and its own
     /// list contains no other server.
@@ -234,6 +236,7 @@ impl RegistryMember {
             start,
             rng,
             now,
+            time: Timestamp::default(),
             role: Role::Follower,
             found_servers: Vec::new(),
             obstacle: None,
@@ -258,6 +261,11 @@ impl RegistryMember {
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.start.record
+    }
+
+    /// Sets the wall-clock time of the next events.
+    pub fn set_time(&mut self, time: Timestamp) {
+        self.time = time;
     }
 
     /// Returns the core, if this server is the leader.

@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::recovery::ArchiveContents;
 use quorate_protocol::rpc::registry::{
     Authority, RegistryError, RegistryRequest, RegistryResponse,
@@ -40,7 +41,7 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::rpc::trace::TraceReply;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::Directory;
 use quorate_transport::admission::audit;
 use quorate_transport::listen::keeper::KeeperInbox;
@@ -477,6 +478,7 @@ impl Shell {
         let now = Moment(u64::try_from(micros).expect("a process lives less than 500,000 years"));
         let happened = tracing::enabled!(tracing::Level::TRACE).then(|| format!("{event:?}"));
         let mut effects = Vec::new();
+        self.member.set_time(Timestamp(now_ms()));
         self.member.step(now, event, &mut effects);
         if let Some(event) = happened.filter(|_| !effects.is_empty()) {
             tracing::trace!(event, ?effects, "step");

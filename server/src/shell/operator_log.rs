@@ -34,15 +34,19 @@ impl OperatorLog {
             }
             _ => {}
         }
-        match (std::mem::replace(&mut self.leads, core.is_some()), self.leads) {
+        let has_led = std::mem::replace(&mut self.leads, core.is_some());
+        match (has_led, self.leads) {
             (false, true) => info!("this server leads: it is now the registry leader"),
             (true, false) => info!("this server no longer leads the registry"),
             _ => {}
         }
         let active = core.and_then(|core| core.state().active.as_ref());
         let before = std::mem::replace(&mut self.epoch, active.map(|view| view.epoch));
-        if let Some(view) = active.filter(|_| before != self.epoch) {
+        if before != self.epoch {
             self.votes.clear();
+        }
+        // The view that a new leader inherits may have lost its coordinator.
+        if let Some(view) = active.filter(|_| has_led && before != self.epoch) {
             info!(coordinator = %view.coordinator, members = %view.members, epoch = view.epoch.0, "view active: the cluster is available");
         }
     }

@@ -15,6 +15,11 @@ pub fn local(time: Timestamp) -> String {
     exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%.3f%:z").to_string()
 }
 
+/// Like [`local`], without the fraction of a second.
+pub fn to_the_second(time: Timestamp) -> String {
+    exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+}
+
 /// Formats a duration for display: `12.3s` below a minute, and whole seconds above, as in `1h29m58s`.
 pub fn span(ms: u64) -> String {
     if ms < 60_000 {

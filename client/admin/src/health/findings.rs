@@ -9,6 +9,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::{RegistryMemberStatus, ServerStatus};
 
 use super::{Health, Obstacle, Reach, ShardsHealth};
+use crate::events::listed;
 use crate::{NoServer, NodeReport};
 
 impl Health {
@@ -87,12 +88,40 @@ impl Health {
         if let Some(disagreement) = self.disagreement() {
             return Some(finding.remedy(disagreement.remedy.as_str()));
         }
+        let has_stalled =
+            |it: &NodeStatus| it.findings.iter().any(|it| it.is(&kinds::DISK_STALLED));
+        let stalled = self.current_nodes().filter(|it| it.status.as_ref().is_ok_and(has_stalled));
+        let stalled = listed(stalled.map(NodeReport::name));
+        if !stalled.is_empty() && self.lost_majority().is_none() {
+            let remedy =
+                format!("check the stalled disk of {stalled}; see docs/runbooks/disk-problems.md");
+            return Some(finding.remedy(remedy));
+        }
         let leader = self.server().filter(|server| !server.is_leaderless() || self.is_unformed());
         let waits = leader.and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
-        Some(match self.majority_remedy().or(waits.as_deref()) {
+        let remedy = self.majority_remedy().map(str::to_owned).or(waits);
+        Some(match remedy.or_else(|| self.start_silent_machines()) {
             Some(remedy) => finding.remedy(remedy),
             None => finding,
+        })
+    }
+
+    /// Returns the usual remedy for an outage with the names of the machines, if any is known not to answer.
+    fn start_silent_machines(&self) -> Option<String> {
+        let nodes = self.current_nodes().filter(|it| it.status.is_err() && it.node.is_some());
+        let nodes = nodes.map(|it| match self.machine_address(it) {
+            address if address.is_empty() => it.name(),
+            address => format!("{} at {address}", it.name()),
+        });
+        let servers = self.registry_members().iter().filter(|it| !it.heard);
+        let servers = servers.filter(|it| self.nodes_beside(&it.address).next().is_none());
+        let silent = listed(nodes.chain(servers.map(|it| format!("the server at {}", it.address))));
+        (!silent.is_empty()).then(|| {
+            format!(
+                "start the machines that do not answer, or check the network to them: {silent}. Do not \
+                 delete their data; see docs/runbooks/quorum-lost.md"
+            )
         })
     }
 

@@ -7,6 +7,7 @@
 //! [`Health::findings`] is the verdict. It is a pure function of the reports.
 //!
 //! * `findings`: the list of problems, and those of single machines.
+//! * `problems`: groups the findings by their cause.
 //! * `configuration`: lists, zones, clocks, security and versions.
 //! * `reach`: decides whether an unresponsive node is down or only unreachable from this client.
 //! * `obstacle`: machines that are running but cannot take part, so that starting them is no remedy.
@@ -18,6 +19,7 @@
 //! * `json`: the JSON form of the report.
 
 mod findings;
+mod problems;
 mod configuration;
 mod reach;
 mod obstacle;
@@ -45,6 +47,7 @@ use crate::{ClusterStatus, NoStatus, NodeReport};
 
 pub use observers::{Observer, ObserverState};
 pub use obstacle::Obstacle;
+pub use problems::Problem;
 pub use reach::{CHECK_NETWORK, Reach};
 pub use shards::{ShardHealth, ShardsHealth};
 

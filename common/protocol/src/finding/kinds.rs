@@ -30,6 +30,9 @@ crate::kinds! {
     MEMBER_SLOW = "member_slow", Advice, Cluster,
         "A member needed more than a quarter of `suspect_after` for each of the last eight batches of writes.",
         "check that machine's disk, load and network; if it is only far away, raise suspect_after";
+    DISK_STALLED = "disk_stalled", Warning, Machine,
+        "A write to the node's log has been waiting for the disk for more than twice `suspect_after`.",
+        "check that machine's disk, and the programs that share it; see docs/runbooks/disk-problems.md";
     DISK_SLOW = "disk_slow", Advice, Machine,
         "More than 1 % of the recent log writes took longer than a quarter of `suspect_after`.",
         "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings set`, so that a \

@@ -233,6 +233,51 @@ pub struct Timing {
     pub last: NodeId,
 }
 
+impl Timing {
+    /// Names the member that completed the majority.
+    #[must_use]
+    pub fn completed_by(&self) -> String {
+        match self.last {
+            NodeId(0) => "an earlier attempt".to_owned(),
+            node => node.to_string(),
+        }
+    }
+
+    /// Names what the change has waited for longest at this coordinator.
+    #[must_use]
+    pub fn longest_wait(&self, coordinator: NodeId) -> String {
+        let Self { queue_us, majority_us, disk_us, apply_us, last } = *self;
+        if apply_us > queue_us.saturating_add(majority_us) {
+            format!("applying entries on {coordinator}")
+        // Behind one slow batch, a change waits about as long as for its own.
+        } else if queue_us / 2 > majority_us {
+            format!("other requests in the queue of {coordinator}")
+        } else if last == coordinator {
+            format!("the disk of {coordinator}")
+        } else if disk_us == majority_us {
+            format!("the member {last}, and the disk of {coordinator} was no faster")
+        } else if disk_us > majority_us / 2 {
+            format!("the disk of {coordinator}, and {last} was no faster")
+        } else {
+            format!("the member {last}, its disk or its network")
+        }
+    }
+}
+
+/// Formats the times in milliseconds.
+impl std::fmt::Display for Timing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [queue, majority, disk, apply] =
+            [self.queue_us, self.majority_us, self.disk_us, self.apply_us]
+                .map(|us| f64::from(us) / 1e3);
+        let last = self.completed_by();
+        write!(
+            f,
+            "queue {queue:.1}, majority {majority:.1} (own disk {disk:.1}, completed by {last}), apply {apply:.1}"
+        )
+    }
+}
+
 /// Asks for the changes since a position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
@@ -307,6 +352,8 @@ pub struct LeaseInfo {
     pub lease: LeaseId,
     /// The time that the lease stays valid without a keepalive.
     pub ttl: Millis,
+    /// The user who was granted the lease. Filled in only if the request was for this one lease, and the caller may use it.
+    pub owner: Option<crate::access::Name>,
     /// The lease's keys that the caller may read. Filled in only if the request was for this one lease.
     #[serde(deserialize_with = "list::at_most::<_, _, LEASE_KEYS_MAX>")]
     pub keys: Vec<Key>,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
+use crate::events::{ClusterEvent, EVENTS_MAX, Pause, TakeoverReason};
 use crate::finding::{FINDINGS_MAX, Finding};
 use crate::ids::{ClusterId, DiskId, Epoch, NodeId, ProcessId};
 use crate::list;
@@ -13,6 +14,7 @@ use crate::rpc::appoint::Announcement;
 use crate::rpc::trace::{TraceFetch, TraceReply};
 use crate::settings::Settings;
 use crate::shard::ShardIdentity;
+use crate::time::Millis;
 use crate::view::{Directory, Members, NODES_MAX, View, node_beside};
 
 /// The calls that the server answers.
@@ -49,6 +51,8 @@ pub trait Registry {
     async fn check_in(node: NodeId) -> Result<Announcement, RegistryError>;
     /// Sent by an operator to record a trace of a server that has no node.
     async fn trace(fetch: TraceFetch) -> TraceReply;
+    /// Sent by a coordinator once it commits again after a pause, for the record of events.
+    async fn report_pause(report: PauseReport) -> Result<(), RegistryError>;
 }
 
 /// The maximum number of servers in a registry.
@@ -139,8 +143,28 @@ pub struct Report {
 pub struct Resignation {
     pub epoch: Epoch,
     pub node: NodeId,
+    pub reason: TakeoverReason,
+}
+
+impl Resignation {
     /// Whether the coordinator resigns because it is about to stop.
-    pub leaving: bool,
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        use TakeoverReason::{Drained, Removed, Stopping};
+        matches!(self.reason, Drained | Removed | Stopping)
+    }
+}
+
+/// A pause of writes that a coordinator has measured. The report is repeated until the server answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PauseReport {
+    /// The sender, and the epoch in which writes continued.
+    pub claim: Promise,
+    /// Whether the pause ended with the start of that epoch.
+    pub began_epoch: bool,
+    pub pause: Pause,
+    /// The time since the pause ended.
+    pub ago: Millis,
 }
 
 /// The active coordinator's proposal to change the members.
@@ -151,6 +175,8 @@ pub struct Proposal {
     pub members: Members,
     /// The members that are removed because they were unresponsive. Only the coordinator itself uses this field.
     pub evicted: Members,
+    /// Those of them that still send heartbeats.
+    pub stalled: Members,
 }
 
 /// A report on live nodes. `claim` is the sender and its epoch.
@@ -163,6 +189,8 @@ pub struct Live {
     pub positions: Vec<(NodeId, EntryId)>,
     /// The identity to keep in [`Settings::shard`], if the coordinator's state is that of a shard.
     pub shard: Option<ShardIdentity>,
+    /// The time since the sender last saw the cluster work, for the record of events.
+    pub worked_ago: Option<Millis>,
 }
 
 /// The server's answer to a report on live nodes.
@@ -308,6 +336,9 @@ pub struct ServerStatus {
     /// The servers that are running and asking the leader to join the registry, but have not been added.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub applicants: Vec<String>,
+    /// The record of events, oldest first.
+    #[serde(deserialize_with = "list::at_most::<_, _, EVENTS_MAX>")]
+    pub events: Vec<ClusterEvent>,
     /// The number of machines with data.
     pub size: u32,
     /// The number of machines that store every write.
@@ -389,6 +420,7 @@ impl RegistryRequest {
             Self::Progress { .. } => |why| Answer::Progress(Err(why)),
             Self::Activate { .. } => |why| Answer::Activate(Err(why)),
             Self::ReportLive { .. } => |why| Answer::ReportLive(Err(why)),
+            Self::ReportPause { .. } => |why| Answer::ReportPause(Err(why)),
             Self::Settings {} => |why| Answer::Settings(Err(why)),
             Self::Set { .. } => |why| Answer::Set(Err(why)),
             Self::Admin { .. } => |why| Answer::Admin(Err(why)),
@@ -407,6 +439,7 @@ impl RegistryResponse {
             Self::ReportCoordinator(Err(why))
             | Self::Resign(Err(why))
             | Self::Progress(Err(why))
+            | Self::ReportPause(Err(why))
             | Self::Admin(Err(why)) => Some(why),
             Self::ProposeMembers(Err(why)) | Self::Activate(Err(why)) => Some(why),
             Self::ReportLive(Err(why)) | Self::CheckIn(Err(why)) => Some(why),

@@ -406,6 +406,7 @@ impl Traced for RegistryRequest {
             Self::Progress { .. } => "registry.progress",
             Self::Activate { .. } => "registry.activate",
             Self::ReportLive { .. } => "registry.report_live",
+            Self::ReportPause { .. } => "registry.report_pause",
             Self::Settings {} => "registry.settings",
             Self::Trace { .. } => "registry.trace",
             Self::Set { .. } => "registry.set",
@@ -436,6 +437,7 @@ impl Traced for RegistryRequest {
             }
             Self::Progress { view } | Self::Activate { view } => out.field("epoch", view.epoch),
             Self::ReportLive { live } => out.field("epoch", live.claim.epoch),
+            Self::ReportPause { report } => out.field("length", report.pause.length),
             Self::Set { change } => {
                 out.field("setting", &change.name).field("to_value", &change.value)
             }

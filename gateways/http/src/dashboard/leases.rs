@@ -23,6 +23,7 @@ const VALUE_CHARS_MAX: usize = 200;
 struct LeaseJson {
     id: String,
     ttl_ms: u64,
+    owner: Option<String>,
     keys: Vec<String>,
     key_count: usize,
 }
@@ -59,6 +60,7 @@ pub(super) async fn all(client: &Router) -> Result<Json, Error> {
         leases.push(LeaseJson {
             id: format!("{:016x}", it.lease.0),
             ttl_ms: it.ttl.0,
+            owner: it.owner.as_ref().map(ToString::to_string),
             keys: keys.map(String::from).collect(),
             key_count: it.keys.len(),
         });

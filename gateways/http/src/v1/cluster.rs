@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::request::Parts;
 use axum::response::Response;
-use quorate_admin::Usage;
 use quorate_admin::health::{Health, ShardsHealth};
+use quorate_admin::{Usage, events};
 use quorate_client::router::ReadOptions;
 use quorate_gateway::{Credentials, PAGE_BYTES};
 use quorate_protocol::metrics::now_ms;
@@ -37,6 +37,24 @@ pub(super) async fn status(
     let usage = Usage::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
     let shards = ShardsHealth::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
     Ok(respond(&usage.status_json(&health, shards.as_ref())))
+}
+
+/// List past failovers, outages and changes of the members
+///
+/// The list `events` has the objects that `quorate events --json` prints, oldest first.
+#[utoipa::path(get, path = "/v1/events", tag = "Cluster",
+    responses((status = 200, description = "The last 64 events.", body = Object)),
+)]
+pub(super) async fn list_events(
+    caller: HttpCaller,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let _room = caller.reserve_response(PAGE_BYTES).await?;
+    let _turn = caller.turn_to_survey().await;
+    let found = Health::take(&caller.client, CLUSTER_TIMEOUT).await.found.server;
+    let (_, server) = found.map_err(|why| Problem::new(Code::Unavailable, why.to_string()))?;
+    let events: Vec<_> = server.events.iter().map(events::json).collect();
+    Ok(respond(&serde_json::json!({ "events": events })))
 }
 
 /// Read your own name, permissions and quotas

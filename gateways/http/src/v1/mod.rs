@@ -7,7 +7,7 @@
 //! * `watch`: changes as server-sent events.
 //! * `position`: event ids and continuation tokens.
 //! * `txn`, `leases`, `locks`: transactions, leases and locks.
-//! * `cluster`: the cluster status, and login tokens.
+//! * `cluster`: the cluster status, its events, and login tokens.
 //! * `json`, `parameters`: the JSON types and the parameters that several handlers share.
 //! * `openapi`: the parts of the OpenAPI document that belong to no handler.
 
@@ -60,6 +60,7 @@ impl Api {
             .routes(routes!(locks::holder, locks::lock, locks::unlock))
             .routes(routes!(locks::leader, locks::elect, locks::resign))
             .routes(routes!(cluster::status))
+            .routes(routes!(cluster::list_events))
             .routes(routes!(cluster::whoami))
             .split_for_parts();
         let (without_login, more) =

@@ -101,7 +101,7 @@ fn registry_requests(seeds: &Seeds) {
     };
     let evicted: Members = [NodeId(3)].into_iter().collect();
     let proposal =
-        Proposal { epoch: Epoch(2), coordinator: NodeId(1), members: view().members, evicted };
+        Proposal { epoch: Epoch(2), coordinator: NodeId(1), members: view().members, stalled: evicted.clone(), evicted };
     let report = Report { epoch: Epoch(2), reporter: NodeId(2), vote: NodeId(3) };
     let change = SettingChange { name: "value_bytes_max".to_owned(), value: "65536".to_owned() };
     request(
@@ -116,6 +116,7 @@ fn registry_requests(seeds: &Seeds) {
             RegistryRequest::ReportLive {
                 live: Live {
                     shard: None,
+                    worked_ago: None,
                     claim,
                     positions: vec![(NodeId(1), entry_id(7)), (NodeId(2), entry_id(6))],
                 },

@@ -54,7 +54,13 @@ fn registrations(state: &State, view: &View) -> Vec<RegistryRequest> {
 fn of_members(view: &View) -> Vec<RegistryRequest> {
     let &View { epoch, coordinator, ref members, .. } = view;
     let propose = |members| RegistryRequest::ProposeMembers {
-        proposal: Proposal { epoch, coordinator, members, evicted: Members::default() },
+        proposal: Proposal {
+            epoch,
+            coordinator,
+            members,
+            evicted: Members::default(),
+            stalled: Members::default(),
+        },
     };
     let report = Report { epoch, reporter: coordinator, vote: coordinator };
     vec![

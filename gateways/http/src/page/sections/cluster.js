@@ -6,6 +6,7 @@ import { bytes, call, card, count, duration, empty, fill, h, number, pill, revis
 
 const SLOW_MAX = 3
 const OBSERVER_TONES = { following: 'good', 'catching up': 'warn', behind: 'warn', silent: 'bad' }
+const EVENT_TONES = { start: 'good', join: 'good', takeover: 'info', leave: 'warn', stall: 'warn' }
 const SHARD_TONES = { serving: 'good', suspended: 'bad', down: 'bad' }
 const PHASES = [['queue_us', 'queue'], ['commit_us', 'commit'], ['apply_us', 'apply']]
 const RANGES = [['5m', '5 minutes'], ['1h', '1 hour'], ['24h', '24 hours']]
@@ -65,8 +66,8 @@ function open(root, parameters) {
     if (cluster.shards) fill(shards, h('h2', 'Shards'), listShards(cluster))
     shards.hidden = !cluster.shards
     fill(events, cluster.events.length
-      ? cluster.events.map(event => h('li.event.' + event.tone, h('i'), h('span', event.what), time(event.at_ms)))
-      : h('li', empty('No outage or failover since this machine started.')))
+      ? cluster.events.toReversed().map(event => h('li.event.' + EVENT_TONES[event.kind], h('i'), h('span', event.text), time(event.at_ms)))
+      : h('li', empty(cluster.server.reachable ? 'No cluster has started yet.' : 'The servers of the cluster keep the events, and none answers here.')))
     fill(slow, listSlow(cluster))
     rates.show(cluster)
     times.show(cluster)
@@ -150,7 +151,7 @@ function listMachines(cluster) {
 
 function listSlow(cluster) {
   const slow = cluster.metrics.flatMap(it => it?.slow ?? []).sort((a, b) => b.total_us - a.total_us)
-  if (!slow.length) return h('li', empty(cluster.points ? 'No slow requests in the last ten minutes.' : 'Only administrators can see these requests.'))
+  if (!slow.length) return h('li', empty(cluster.points ? 'No running machine has spent more than 100 ms on a request in the last ten minutes. The events show how long clients waited for a coordinator.' : 'Only administrators can see these requests.'))
   const share = us => ({ style: { width: us / slow[0].total_us * 100 + '%' } })
   return slow.slice(0, SLOW_MAX).map(it => h('li.slow', h('b', duration(it.total_us)), h('span', it.what), time(it.at_ms),
     // Only writes are measured in phases.

@@ -28,7 +28,7 @@ function open(root) {
     const keys = it => [it.keys.map(key => h('div', keyLink(key))),
       it.key_count > it.keys.length && h('span.dim', `and ${number(it.key_count - it.keys.length)} more`)]
     fill(leases, found.leases.length
-      ? table(['Lease', 'Time to live', 'Keys'], found.leases.map(it => [h('code', it.id), duration(it.ttl_ms * 1000), keys(it)]))
+      ? table(['Lease', 'Owner', 'Time to live', 'Keys'], found.leases.map(it => [h('code', it.id), it.owner ?? '–', duration(it.ttl_ms * 1000), keys(it)]))
       : empty('There are no leases. ', h('code', 'quorate lock'), ' and ', h('code', 'quorate register'), ' create them.'),
     found.count > found.leases.length &&
       h('p.note', `Showing ${found.leases.length} of ${number(found.count)} leases, and only the locks that use these leases.`))
