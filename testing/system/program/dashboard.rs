@@ -103,6 +103,13 @@ fn the_dashboard_has_the_permissions_of_its_user() {
         |path| request(&http, &format!("GET /api/{path}"), "Authorization: Basic YW5uOnB3\r\n", "");
     assert!(get("users").starts_with("HTTP/1.1 403"));
     assert!(get("cluster").contains(r#""points":null"#));
+    request(
+        &http,
+        "POST /v1/leases",
+        "Authorization: Basic YW5uOnB3\r\nContent-Type: application/json\r\n",
+        r#"{"ttl":"1h"}"#,
+    );
+    assert!(get("leases").contains(r#""owner":"ann""#), "{}", get("leases"));
 }
 
 #[test]
@@ -238,7 +245,7 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     press(browser, ".ranges button", "1 hour");
     see(browser, ".plot", "1 h ago");
 
-    let takeovers = "document.querySelector('#events').innerText.split('as coordinator').length";
+    let takeovers = "document.querySelector('#events').innerText.split('took over from').length";
     let before = browser.run(takeovers);
     machines.fleet.kill(coordinator);
     until(browser, &format!("{takeovers} > {before}"));
@@ -249,10 +256,11 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     machines.fleet.kill(3 - coordinator);
     see(browser, "#alarm.bad", "The cluster is unavailable");
     for machine in [1, 2] {
-        see(browser, "#alarm li", &machines.fleet.addresses[machine]);
+        see(browser, "#cause", &machines.fleet.addresses[machine]);
     }
-    see(browser, "#alarm li", "quorate doctor");
-    see(browser, "#events", "Outage: the cluster became unavailable");
+    until(browser, "!/[`[]|docs\\//.test(document.querySelector('#alarm').textContent)");
+    press(browser, "#folded summary", "related findings");
+    see(browser, "#folded li", "does not answer");
     until(browser, "!document.querySelector('.node.good, .node.lead')");
     for scheme in ["light", "dark"] {
         set_color_scheme(browser, scheme);

@@ -1,14 +1,16 @@
 // The state of the cluster in the page header, and the banner that reports a problem.
 //
-// The advice in the banner is never destructive. This machine may be the one that is cut off, so a missing response does
-// not prove that another machine is lost. `quorate doctor` checks the cluster's own evidence before it suggests a removal.
+// The banner shows one cause and one next step, as `quorate status` does. All other findings are folded.
 
-import { nameOf } from './picture.js'
-import { fill, h, sentence } from './ui.js'
+import { count, fill, h, sentence } from './ui.js'
 
 const $ = id => document.getElementById(id)
-const doctor = () => ['Run ', h('code', 'quorate doctor'), ' for a diagnosis.']
-const explain = ({ what, remedy, code }) => `${sentence(`${what}; ${remedy}`)} [${code}]`
+
+// Turns the text of a finding, which is written for a terminal, into a sentence for the page.
+function prose(text) {
+  const titled = text.replace(/docs\/(runbook|guide)s\/([\w-]+)\.md/g, (_, kind, name) => `the ${kind} “${name.replaceAll('-', ' ')}”`)
+  return sentence(titled).split('`').map((part, at) => at % 2 ? h('code', part) : part)
+}
 
 // The cluster name from `--cluster-name`, or else the start of the cluster id.
 let name = ''
@@ -21,26 +23,25 @@ export function showCluster(cluster) {
   $('name').hidden = !name
   $('user').textContent = cluster.user ?? ''
   $('user').hidden = !cluster.user
-  const [worst, ...others] = cluster.findings.filter(finding => finding.severity !== 'advice').map(explain)
-  if (cluster.serves && worst) {
-    show('warn', 'Needs attention', 'The cluster is available, but needs attention', worst, others)
-  } else if (cluster.serves) {
-    show('good', cluster.only_observers ? 'Following' : 'Available')
+  const [worst, ...others] = cluster.problems
+  if (!worst) return show('good', cluster.only_observers ? 'Following' : 'Available')
+  const { what, remedy } = worst.cause
+  const related = worst.effects.map(it => prose(it.what))
+  const unrelated = others.map(({ cause }) => [...prose(cause.what), ' ', ...prose(cause.remedy)])
+  const labels = [related.length && count(related.length, 'related finding'), unrelated.length && count(unrelated.length, 'other problem')]
+  const folded = { label: labels.filter(Boolean).join(' and '), items: [...unrelated, ...related] }
+  const alarm = (tone, label, headline, cause) => show(tone, label, headline, prose(cause), prose(remedy), folded)
+  if (cluster.serves) {
+    alarm('warn', 'Needs attention', 'The cluster is available, but needs attention', what)
   } else if (cluster.only_observers) {
-    show('bad', 'Behind', 'This observer is not following the cluster', sentence(cluster.outage), [
-      'Check the network between this observer and the machines of the cluster.',
-      'Open the dashboard of one of those machines to see whether the cluster is available.', ...others,
-    ])
+    alarm('bad', 'Behind', 'This observer is not following the cluster', cluster.outage)
   } else if (cluster.serves_is_unknown) {
-    show('bad', 'Unknown', 'This machine cannot tell whether the cluster is available', sentence(cluster.outage), [
-      'Check the network between this machine and the others.', 'Open the dashboard of another machine.', doctor(), ...others,
-    ])
-  } else if (!cluster.cluster && worst) {
-    show('bad', 'No cluster', 'This machine belongs to no cluster', worst, others)
+    alarm('bad', 'Unknown', 'This machine cannot tell whether the cluster is available', cluster.outage)
+  } else if (!cluster.cluster) {
+    alarm('bad', 'No cluster', 'This machine belongs to no cluster', cluster.outage)
   } else {
-    show('bad', 'Unavailable', 'The cluster is unavailable', sentence(cluster.outage), [
-      ...outageAdvice(cluster), ...others,
-    ])
+    // This machine may be the one that is cut off.
+    alarm('bad', 'Unavailable', 'The cluster is unavailable from this machine', cluster.outage)
   }
 }
 
@@ -51,27 +52,15 @@ export function showError(error) {
   show('bad', 'No connection', 'This machine is not responding, so the page is out of date', reason)
 }
 
-function outageAdvice({ nodes, server }) {
-  const silentNodes = nodes.filter(node => !node.reachable)
-  const describe = node => [node.id && nameOf(node), node.machine_address].filter(Boolean).join(' at ')
-  // A witness or a separate server has no node.
-  const hasNode = member => nodes.some(node => node.machine_address === member.address)
-  const silentServers = (server.all ?? []).filter(member => !member.heard && !hasNode(member))
-  const silent = [...silentNodes.map(describe), ...silentServers.map(member => `the server at ${member.address}`)]
-  if (!silent.length) return ['Wait a few seconds, because an election may be in progress.', doctor()]
-  return [
-    `Start or reconnect ${new Intl.ListFormat('en').format(silent)}. The cluster recovers automatically when enough machines are back.`,
-    'Open the dashboard of another machine. If only this machine is cut off, the cluster is still available there.',
-    [doctor(), ' Do not delete any data directory.'].flat(),
-  ]
-}
-
-function show(tone, label, headline, reason, advice = []) {
+function show(tone, label, headline, cause, step, folded) {
   $('state').className = 'pill ' + tone
   $('state').textContent = label
   document.title = [tone !== 'good' && label, name, 'Quorate'].filter(Boolean).join(' · ')
   $('alarm').hidden = !headline
   $('alarm').className = tone
   // `fill` leaves unchanged text alone, so a screen reader does not announce the banner again after each poll.
-  fill($('alarm'), h('strong', headline), h('span', reason), advice.length > 0 && h('ol', advice.map(step => h('li', step))))
+  fill($('cause'), h('strong', headline), h('span', cause), step && h('span', h('b', 'Next step: '), step))
+  $('folded').hidden = !folded?.items.length
+  fill($('folded').firstChild, folded?.label)
+  fill($('folded').lastChild, folded?.items.map(item => h('li', item)))
 }

@@ -1,6 +1,7 @@
 // Helpers for all sections: building elements, formatting and HTTP requests. Data always becomes text nodes, never markup.
 
-const TIMEOUT_MS = 8000
+// The interval at which a machine is checked while a request waits, and the timeout of that check.
+const CHECK_MS = 4000
 
 function build(create, selector, parts) {
   const [tag, ...classes] = selector.split('.'), element = create(tag)
@@ -67,9 +68,22 @@ export const revisionsOf = cluster => [revisionOf(cluster), ...(cluster.shards ?
 // The parameters in the page's URL, such as `range` in `#cluster?range=1h`.
 export const urlParameters = () => new URLSearchParams(location.hash.split('?')[1])
 
+// Fetches without a timeout, because the request also waits while the user types a password into the browser's dialog.
+// Gives up only if the machine stops answering a path that needs no login.
+async function fetchWhileAlive(path, options) {
+  const request = new AbortController()
+  const check = () => fetch('healthz', { signal: AbortSignal.timeout(CHECK_MS) }).catch(error => request.abort(error))
+  const checks = setInterval(check, CHECK_MS)
+  try {
+    return await fetch(path, { signal: request.signal, ...options })
+  } finally {
+    clearInterval(checks)
+  }
+}
+
 // Sends an HTTP request. On failure, throws an error with the HTTP `status`, which is missing if there was no response.
 export async function call(path, options) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options })
+  const answer = await fetchWhileAlive(path, options)
   if (answer.ok) return answer
   // An error response from a proxy may not be JSON.
   const problem = await answer.json().catch(() => ({ detail: answer.statusText }))
