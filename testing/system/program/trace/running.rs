@@ -87,6 +87,21 @@ fn one_command_records_a_failover_and_can_be_repeated() {
 }
 
 #[test]
+fn why_names_a_frozen_coordinator() {
+    let fleet = Fleet::founded(3);
+    let pid = fleet.pid(fleet.coordinator());
+    let name = format!("n{}", fleet.status()["coordinator"]);
+    let script =
+        format!("$Q write a 1 && kill -STOP {pid} && $Q write b 2 --timeout 30s; kill -CONT {pid}");
+    let mut record = fleet.command(&["trace", "record", "--", "sh", "-c", &script]);
+    let program = record.get_program().to_owned();
+    assert!(record.env("Q", program).output().unwrap().status.success());
+    let why = fleet.run_ok(&words("trace why timeline.logs --key b --limit 1"));
+    let longest = why.split(", ").next().unwrap();
+    assert!(longest.contains(&format!("unresponsive coordinator {name} until n")), "{why}");
+}
+
+#[test]
 fn an_abandoned_recording_ends_and_the_dashboard_records_too() {
     let mut fleet = Fleet::new(1);
     let http = free_address();

@@ -10,6 +10,7 @@ mod clocks;
 mod question;
 mod explain;
 mod entry_ranges;
+mod silences;
 mod timeline;
 mod diagrams;
 mod page;

@@ -3,15 +3,22 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use super::background::background;
 use super::lanes::lane_name;
 use super::question::events_of_request;
+use super::silences::Silences;
 use crate::read::{Event, EventRef, NO_EVENT, Process, Trace, duration};
 
 /// A timeline has at most this many requests, the slowest ones.
 const LISTED_MAX: usize = 20;
+
+/// The same if the trace has an election, which more requests would bury.
+const LISTED_BESIDE_ELECTION_MAX: usize = 3;
+
+/// A process that records nothing for this long, although a message is on its way to it, is the cause of the delay.
+const FROZEN_NS_MIN: i64 = 250_000_000;
 
 /// Steps that took less than one twentieth of the request are left out.
 const SHOWN_DIVISOR: i64 = 20;
@@ -47,9 +54,10 @@ impl TimelineEntry {
 
 /// The slowest requests and all incidents, sorted by time.
 pub(super) fn timeline(trace: &Trace) -> Vec<TimelineEntry> {
+    let has_election = trace.events().any(|it| it.kind() == "the_coordinator_is_silent");
     let mut all: Vec<_> = requests(trace)
         .into_iter()
-        .take(LISTED_MAX)
+        .take(if has_election { LISTED_BESIDE_ELECTION_MAX } else { LISTED_MAX })
         .map(|request| TimelineEntry {
             index: request.begin,
             took_ns: Some(request.took_ns),
@@ -271,12 +279,20 @@ impl Request {
 
     /// Describes the longest steps.
     pub(super) fn breakdown(&self, trace: &Trace) -> Vec<String> {
-        if let Some(why) = &self.failure {
-            return vec![why.clone()];
-        }
-        let steps =
-            self.steps(trace).into_iter().filter(|(_, ns)| ns * SHOWN_DIVISOR >= self.took_ns);
-        steps.map(|(what, ns)| format!("{} {what}", duration(ns))).collect()
+        let silences = Silences::of(trace);
+        let steps = match &self.failure {
+            Some(_) => {
+                let event = trace.event(self.last);
+                // An attempt without an answer is known by its start.
+                let is_start = self.first == self.last && event.kind() != "waited";
+                let start = event.at_ns() - if is_start { 0 } else { self.took_ns };
+                silences.within(event.process(), start..start + self.took_ns)
+            }
+            None => self.steps(trace, &silences),
+        };
+        let steps = steps.into_iter().filter(|(_, ns)| ns * SHOWN_DIVISOR >= self.took_ns);
+        let steps = steps.map(|(what, ns)| format!("{} {what}", duration(ns)));
+        steps.chain(self.failure.clone()).collect()
     }
 
     /// The events that the request may have waited for.
@@ -311,15 +327,36 @@ impl Request {
 
     /// Returns the steps of the critical path, longest first. The path is traced backwards from the response: each
     /// event leads to the latest event that it had to wait for.
-    fn steps(&self, trace: &Trace) -> Vec<(String, i64)> {
+    fn steps(&self, trace: &Trace, silences: &Silences<'_>) -> Vec<(String, i64)> {
         let events = self.events(trace);
         let name = |index: u32| {
             trace.processes[trace.events[index as usize].process as usize].label.as_str()
         };
         let mut steps = BTreeMap::new();
-        let visible_ns = trace.event(self.last).at_ns() - trace.event(self.first).at_ns();
-        if self.took_ns > visible_ns {
-            steps.insert("finding the coordinator".to_owned(), self.took_ns - visible_ns);
+        let last = trace.event(self.last);
+        let answerer = last.from().unwrap_or(last).process();
+        let mut add = |what: String, times: Range<i64>| {
+            let mut rest_ns = times.end - times.start;
+            for (what, ns) in silences.within(answerer, times) {
+                *steps.entry(what).or_insert(0) += ns;
+                rest_ns -= ns;
+            }
+            *steps.entry(what).or_insert(0) += rest_ns;
+        };
+        let unseen = last.at_ns() - self.took_ns..trace.event(self.first).at_ns();
+        if !unseen.is_empty() {
+            let is_delayed = |it: &EventRef<'_>| {
+                let is_ours = |sent: EventRef<'_>| {
+                    sent.process() == last.process() && unseen.contains(&sent.at_ns())
+                };
+                it.from().is_some_and(is_ours)
+                    && it.at_ns() <= unseen.end
+                    && was_frozen(trace, it.index())
+            };
+            let frozen = trace.events().find(is_delayed).map(|it| name(it.index()));
+            let cause =
+                frozen.map(|name| format!(" while {name} recorded nothing")).unwrap_or_default();
+            add(format!("finding the coordinator{cause}"), unseen);
         }
         let mut index = self.last;
         while index != self.first {
@@ -327,6 +364,8 @@ impl Request {
             let sent = trace.events[index as usize].from;
             let (before, what) = if events.contains(&sent) && name(sent) == name(index) {
                 (sent, format!("processing on {}", name(index)))
+            } else if events.contains(&sent) && was_frozen(trace, index) {
+                (sent, format!("waiting for {}, which recorded nothing meanwhile", name(index)))
             } else if events.contains(&sent) {
                 (sent, format!("in transit from {} to {}", name(sent), name(index)))
             } else {
@@ -357,13 +396,23 @@ impl Request {
                 };
                 (before, what)
             };
-            *steps.entry(what).or_insert(0) += event.at_ns() - trace.event(before).at_ns();
+            add(what, trace.event(before).at_ns()..event.at_ns());
             index = before;
         }
         let mut steps: Vec<_> = steps.into_iter().collect();
         steps.sort_by_key(|(_, ns)| Reverse(*ns));
         steps
     }
+}
+
+/// Returns whether a node recorded nothing for most of the long time in which this message was on its way to it.
+fn was_frozen(trace: &Trace, receipt: u32) -> bool {
+    let receipt = trace.event(receipt);
+    let Some(sent) = receipt.from().map(|it| it.at_ns()) else { return false };
+    let own = &trace.events[receipt.process().events.start..=receipt.index() as usize];
+    let since = own.windows(2).rev().take_while(|pair| pair[1].at > sent);
+    let gap = since.map(|pair| pair[1].at - pair[0].at.max(sent)).max().unwrap_or(0);
+    receipt.process().node.is_some() && gap >= FROZEN_NS_MIN.max((receipt.at_ns() - sent) / 10 * 9)
 }
 
 /// Returns the starts and stops of servers and nodes.

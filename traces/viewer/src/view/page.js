@@ -232,6 +232,8 @@ class Page {
     } else {
       for (const c of diagram.byCount) {
         const colour = diagram.callColour[c];
+        // Local events have no arrows, so the legend leaves them out.
+        if (trace.kinds.includes(trace.calls[c])) continue;
         if (colour === "other" || (this.quiet && !diagram.foreground[c]) || this.hidden.calls.has(trace.calls[c])) continue;
         parts.push(make("span", {}, make("i", { class: "swatch", style: `--c: var(--${colour})` }), trace.calls[c]));
       }
