@@ -9,6 +9,7 @@
 //! * [`operations`]: the same operations in every front end; [`not_root`]: users with few permissions.
 //! * [`sync`]: `import` and `export` with a directory; [`purge`]: erasing old values.
 //! * [`events`]: events, headers and cursors.
+//! * [`last_night`]: `quorate events`, and the lines that the log has about slow requests.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
@@ -29,6 +30,7 @@ mod frozen;
 mod http;
 mod import;
 mod installing;
+mod last_night;
 mod locks;
 mod machines;
 mod metrics;
