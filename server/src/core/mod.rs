@@ -23,7 +23,7 @@
 //! * `silence_reports`: reports of a silent coordinator.
 //! * `survey`, `election`: survey the nodes, choose a winner and appoint it, and try the next candidate if that fails.
 //! * `proposal`: membership changes, progress, activation, resignations and timeouts.
-//! * [`journal`]: the record of events.
+//! * [`journal`]: the record of events. `journaling` adds to it.
 //! * `admin`: the operator's commands.
 //! * `queries`, `waiting`: calls that change no view, `report_live`, and the status.
 //!
@@ -46,6 +46,7 @@ mod survey;
 mod election;
 mod proposal;
 pub mod journal;
+mod journaling;
 mod admin;
 mod queries;
 mod waiting;
