@@ -291,10 +291,9 @@ fn shards_from_a_mistaken_init_serve_no_keys_while_an_old_shard_calls() {
 fn the_other_shards_say_that_a_recovered_shard_waits_for_its_resume() {
     let mut cluster = start(2, 0);
     lose_state(&mut cluster, 2);
-    let advice = format!("quorate shard resume 2 --server {}", addresses(&cluster, 2));
     expect(&run(&cluster, "status"), 7, "it was recovered, and waits");
-    assert!(quorate_harness::stdout(&run(&cluster, "doctor")).contains(&advice));
-    ok(&cluster, &format!("{} --yes", advice.strip_prefix("quorate ").unwrap()));
+    assert!(quorate_harness::stdout(&run(&cluster, "doctor")).contains("`quorate shard resume 2`"));
+    ok(&cluster, "shard resume 2 --yes");
     ok(&cluster, "write 2/k new");
 }
 

@@ -290,9 +290,10 @@ impl ShardHealth {
             kinds::SHARD_UNAVAILABLE.found(format!("{id} is unavailable ({why}); {lost}"));
         let servers = self.addresses.join(",");
         if self.is_recovered {
-            return vec![
-                finding.remedy(format!("run `quorate shard resume {} --server {servers}`", id.0)),
-            ];
+            return vec![finding.remedy(format!(
+                "run `quorate shard resume {}` with the same --server as this command",
+                id.0
+            ))];
         }
         let see = format!("see `quorate doctor --server {servers}`");
         vec![if self.health.reached() { finding.remedy(see) } else { finding }]
