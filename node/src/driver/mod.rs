@@ -125,6 +125,9 @@ pub struct InitialState {
     pub part_bytes: usize,
     /// The newest state machine version that this node supports. Only tests use a different version than the program's.
     pub supported_version: u32,
+    /// The numbers of outgoing snapshot transfers count up from here. They must differ from those of the node's earlier
+    /// processes. Otherwise a receiver could continue its transfer with the pages of another snapshot.
+    pub transfers_from: u64,
 }
 
 /// A running node, without its sockets, threads and files.
@@ -173,6 +176,7 @@ impl Driver {
             log_bytes,
             part_bytes,
             supported_version,
+            transfers_from,
         } = initial;
         node.support_version(supported_version);
         let has_state = node.replica().has_state();
@@ -191,7 +195,7 @@ impl Driver {
             observers: Observers::default(),
             write_gate: WriteGate::default(),
             shard: shard::ShardWaits::default(),
-            transfers: Transfers::default(),
+            transfers: Transfers::numbered_from(transfers_from),
             checkpoints,
             rations: overflow::Rations::default(),
             pauses: pauses::Pauses::default(),

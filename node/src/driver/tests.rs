@@ -54,6 +54,7 @@ fn restarted_driver(recovered: Recovered) -> Driver {
         log_bytes: 0,
         part_bytes: PART_BYTES,
         supported_version: 2,
+        transfers_from: 0,
     };
     Driver::new(Moment(0), found)
 }

@@ -78,6 +78,10 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
+    pub(super) fn numbered_from(next_session: u64) -> Self {
+        Self { next_session, ..Self::default() }
+    }
+
     /// Returns the entry after which the log must be retained for the receivers of snapshots, and for the archive.
     pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);

@@ -229,6 +229,7 @@ impl Process for Node {
             log_bytes: log.bytes(),
             part_bytes: PART_BYTES,
             supported_version: config.supported_version,
+            transfers_from: random_u128() as u64 / 2,
         };
         let mut driver = Driver::new(Moment::default(), initial);
         driver.resume_displacement(directory.claim());

@@ -75,6 +75,7 @@ impl TestSource {
             log_bytes: 0,
             part_bytes: if args.flag("small-pages") { 1 } else { PART_BYTES },
             supported_version: 3,
+            transfers_from: 0,
         };
         let registered = Registered {
             cluster,

@@ -253,6 +253,7 @@ impl Host {
             log_bytes: log.bytes(),
             part_bytes: plan.part_bytes,
             supported_version: self.supported_version,
+            transfers_from: self.life << 32,
         };
         let local = self.clock.now(now);
         // Without synchronized clocks, each machine has its own time of day, so entry timestamps jump back and forth.
