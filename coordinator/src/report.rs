@@ -18,7 +18,7 @@ impl Core {
         let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
         let shard = step.replica.store.and_then(Store::shard_identity);
         let live =
-            Live { claim: self.claim(), positions: positions.collect(), shard, worked_ago: None };
+            Live { claim: self.claim(), positions: positions.collect(), shard, worked_at: None };
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
     }
 

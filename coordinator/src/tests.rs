@@ -396,7 +396,7 @@ impl Runner {
                     }
                 }
                 let answer = LiveReply { settings: self.settings.clone(), nodes, newest };
-                let live = Live { claim, positions: Vec::new(), shard: None, worked_ago: None };
+                let live = Live { claim, positions: Vec::new(), shard: None, worked_at: None };
                 let answer = if refused { Err(refusal) } else { Ok(answer) };
                 (Asked::ReportLive { live }, Answer::ReportLive(answer))
             }

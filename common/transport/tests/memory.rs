@@ -177,7 +177,7 @@ fn registries() {
             claim,
             positions: vec![(NodeId(1), EntryId::ZERO); n],
             shard: None,
-            worked_ago: None,
+            worked_at: None,
         };
         request(RegistryRequest::ReportLive { live })
     });

@@ -10,7 +10,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::events::{Pause, TakeoverReason};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{PauseReport, RegistryRequest};
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_protocol::view::Members;
 
 use super::{Driver, Output};
@@ -43,8 +43,8 @@ pub(super) struct Pauses {
     /// When this node last looked, and when it last did so after a long time in which it did not run.
     looked_at: Option<Moment>,
     woke_at: Option<Moment>,
-    /// The reports that the server has not answered, each with the end of its pause.
-    unreported: VecDeque<(PauseReport, Moment)>,
+    /// The reports that the server has not answered.
+    unreported: VecDeque<PauseReport>,
     next_report_at: Moment,
 }
 
@@ -56,7 +56,7 @@ impl Pauses {
 
     /// Handles the server's answer to a report.
     pub(super) fn reported(&mut self, report: &PauseReport) {
-        self.unreported.retain(|(it, _)| (it.claim, &it.pause) != (report.claim, &report.pause));
+        self.unreported.retain(|it| it != report);
         self.next_report_at = Moment::default();
     }
 }
@@ -121,7 +121,7 @@ impl Driver {
     pub(super) fn add_observations(&self, request: &mut RegistryRequest) {
         match request {
             RegistryRequest::ReportLive { live } => {
-                live.worked_ago = self.pauses.working_at.map(|at| self.now.since(at));
+                live.worked_at = self.pauses.working_at.map(|at| self.time_of(at));
             }
             RegistryRequest::ProposeMembers { proposal } => {
                 let settings = self.node.settings();
@@ -145,6 +145,7 @@ impl Driver {
     /// Records that this node commits again, as the coordinator of `claim`.
     pub(super) fn commits_again(&mut self, claim: Promise, began_epoch: bool) {
         let is_bound = self.node.settings().heartbeat_ms > EXACT_HEARTBEAT_MAX;
+        let ended_at = self.time_of(self.now);
         let pauses = &mut self.pauses;
         let absent = std::mem::take(&mut pauses.absent);
         let since = pauses.working_at.replace(self.now);
@@ -154,15 +155,20 @@ impl Driver {
         if pauses.unreported.len() == UNREPORTED_MAX {
             pauses.unreported.pop_front();
         }
-        let report = PauseReport { claim, began_epoch, pause, ago: Millis(0) };
-        pauses.unreported.push_back((report, self.now));
+        pauses.unreported.push_back(PauseReport { claim, began_epoch, pause, ended_at });
+    }
+
+    /// Returns the wall-clock time of a moment that is not in the future.
+    fn time_of(&self, at: Moment) -> Timestamp {
+        let now = self.own_replica().time;
+        Timestamp(now.0.saturating_sub(self.now.since(at).0))
     }
 
     /// Sends the oldest report that the server has not answered.
     pub(super) fn report_pauses(&mut self) {
-        let Some((report, ended)) = self.pauses.unreported.front() else { return };
+        let Some(report) = self.pauses.unreported.front() else { return };
         if self.now >= self.pauses.next_report_at {
-            let report = PauseReport { ago: self.now.since(*ended), ..report.clone() };
+            let report = report.clone();
             self.out.push(Output::AskServer(RegistryRequest::ReportPause { report }));
             self.pauses.next_report_at = self.now + REPORT_INTERVAL;
         }

@@ -13,19 +13,21 @@ use super::Core;
 use super::journal::Journal;
 use super::state::{Ended, Kind};
 
+/// A bound allows for a coordinator whose clock is this far ahead of the server's.
+const CLOCK_ERROR: Millis = Millis(500);
+
 impl Core {
     /// Sets the wall-clock time, which only the record of events uses.
     pub fn set_time(&mut self, time: Timestamp) {
         self.time = time;
     }
 
-    /// Notes how long ago the active coordinator saw the cluster work, when it sent its report.
-    pub(super) fn note_working(&mut self, ago: Option<Millis>) {
-        let Some(ago) = ago else { return };
-        let in_transit = self.state.settings.suspect_after_ms;
-        let at = Timestamp(self.time.0.saturating_sub(ago.0).saturating_sub(in_transit.0));
+    /// Notes when the active coordinator last saw the cluster work.
+    pub(super) fn note_working(&mut self, worked_at: Option<Timestamp>) {
+        let Some(worked_at) = worked_at else { return };
+        let at = Timestamp(worked_at.min(self.time).0.saturating_sub(CLOCK_ERROR.0));
         self.state.journal.working_at = self.state.journal.working_at.max(at);
-        if ago < in_transit {
+        if self.time.since(worked_at) < self.state.settings.suspect_after_ms {
             self.restarted = Members::default();
         }
     }
@@ -124,7 +126,7 @@ impl Core {
 
     /// Records a pause that a coordinator has measured.
     pub(super) fn record_pause(&mut self, report: PauseReport) {
-        let PauseReport { claim, began_epoch, pause, ago } = report;
+        let PauseReport { claim, began_epoch, pause, ended_at } = report;
         if began_epoch {
             let mut events = self.state.journal.events.iter_mut();
             let bound = events.find(|it| it.epoch == claim.epoch).and_then(|it| it.pause.as_mut());
@@ -135,7 +137,7 @@ impl Core {
             }
             return;
         }
-        let at = Timestamp(self.time.0.saturating_sub(ago.0));
+        let at = ended_at.min(self.time);
         let is_later = |it: &ClusterEvent| it.epoch > claim.epoch;
         // A coordinator that continues after it was deposed knows only that it has paused itself.
         let deposes =

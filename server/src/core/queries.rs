@@ -13,7 +13,7 @@ impl Core {
     /// Handles the active coordinator's report of the live nodes and their floors. A deposed coordinator also gets a
     /// response, and learns from the newest epoch in it that it was replaced.
     pub(super) fn report_live(&mut self, live: Live) -> Result<LiveReply, RegistryError> {
-        let Live { claim, positions, shard, worked_ago } = live;
+        let Live { claim, positions, shard, worked_at } = live;
         self.check_epoch(claim.epoch)?;
         if self.state.directory.contains_key(&claim.coordinator) {
             self.last_contact.insert(claim.coordinator, self.now);
@@ -24,7 +24,7 @@ impl Core {
                 settings.shard = shard;
                 settings.version += 1;
             }
-            self.note_working(worked_ago);
+            self.note_working(worked_at);
             let members = self.state.members();
             for (node, floor) in positions {
                 let Some(known) = self.state.directory.get_mut(&node) else { continue };

@@ -108,7 +108,7 @@ impl Runner {
             self.sent.calls.push(*call);
         }
         let mut effects = Vec::new();
-        self.core.set_time(Timestamp(CLOCK_AT_START + self.now.0 / 1_000));
+        self.core.set_time(self.time());
         self.core.step(self.now, event, &mut effects);
         let mut output = String::new();
         for effect in effects {
@@ -122,6 +122,10 @@ impl Runner {
             output.push_str(&self.persisted(ticket));
         }
         output
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp(CLOCK_AT_START + self.now.0 / 1_000)
     }
 
     fn persisted(&mut self, ticket: Ticket) -> String {
@@ -326,7 +330,7 @@ impl Runner {
                         claim,
                         positions: positions(args)?,
                         shard,
-                        worked_ago: Some(Millis(0)),
+                        worked_at: Some(self.time()),
                     },
                 }
             }
@@ -335,7 +339,7 @@ impl Runner {
                 let began_epoch = args.flag("began");
                 let length = Millis(args.take()?);
                 let pause = Pause { length, is_bound: false, absent: args.rest()? };
-                let report = PauseReport { claim, began_epoch, pause, ago: Millis(0) };
+                let report = PauseReport { claim, began_epoch, pause, ended_at: self.time() };
                 RegistryRequest::ReportPause { report }
             }
             "settings" => RegistryRequest::Settings {},

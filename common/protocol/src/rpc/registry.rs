@@ -14,7 +14,7 @@ use crate::rpc::appoint::Announcement;
 use crate::rpc::trace::{TraceFetch, TraceReply};
 use crate::settings::Settings;
 use crate::shard::ShardIdentity;
-use crate::time::Millis;
+use crate::time::Timestamp;
 use crate::view::{Directory, Members, NODES_MAX, View, node_beside};
 
 /// The calls that the server answers.
@@ -163,8 +163,8 @@ pub struct PauseReport {
     /// Whether the pause ended with the start of that epoch.
     pub began_epoch: bool,
     pub pause: Pause,
-    /// The time since the pause ended.
-    pub ago: Millis,
+    /// When the pause ended, by the sender's clock. An age would not include the delay of the report.
+    pub ended_at: Timestamp,
 }
 
 /// The active coordinator's proposal to change the members.
@@ -189,8 +189,8 @@ pub struct Live {
     pub positions: Vec<(NodeId, EntryId)>,
     /// The identity to keep in [`Settings::shard`], if the coordinator's state is that of a shard.
     pub shard: Option<ShardIdentity>,
-    /// The time since the sender last saw the cluster work, for the record of events.
-    pub worked_ago: Option<Millis>,
+    /// When the sender last saw the cluster work, by its clock, for the record of events.
+    pub worked_at: Option<Timestamp>,
 }
 
 /// The server's answer to a report on live nodes.

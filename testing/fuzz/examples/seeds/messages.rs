@@ -116,7 +116,7 @@ fn registry_requests(seeds: &Seeds) {
             RegistryRequest::ReportLive {
                 live: Live {
                     shard: None,
-                    worked_ago: None,
+                    worked_at: None,
                     claim,
                     positions: vec![(NodeId(1), entry_id(7)), (NodeId(2), entry_id(6))],
                 },
