@@ -70,6 +70,12 @@ fn a_recovery_that_becomes_necessary_after_a_refusal_succeeds() {
     assert_eq!(run_one(Subject::Cluster, 179_889_725_411_262, false).1, None);
 }
 
+/// Regression test: the source of a snapshot transfer restarts, and opens a transfer for another node.
+#[test]
+fn a_transfer_does_not_continue_with_another_snapshot() {
+    assert_eq!(run_one(Subject::Cluster, 179_914_008_516_011, false).1, None);
+}
+
 #[test]
 fn the_same_mqtt_seed_gives_the_same_trace() {
     for seed in [2, 9] {
