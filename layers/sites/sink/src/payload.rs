@@ -137,7 +137,7 @@ mod tests {
     fn only_what_postgresql_takes_is_text_or_json() {
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
         let zeros = format!("[{}0]", "1e1000,".repeat(2_000));
-        let long = format!("[{}0]", "0,".repeat(JSON_BYTES_MAX / 2));
+        let long = format!("[{}0]", "0,".repeat(32 << 10));
         let table = [
             (r#"{"a": [-1.5e-3, 1E+308, true, null], "b": "\"1e9999\\"}"#, Form::Json),
             (r#""\\u0000 \ud83d\ude00 \u00e9 é""#, Form::Json),
