@@ -10,9 +10,9 @@ use quorate_mqtt::devices::fixed_prefix;
 use crate::args::{self, SettingsCommand};
 use quorate_cli_io::args::Format;
 use quorate_cli_io::connect::ClusterTarget;
-use quorate_cli_io::data::words::quote_for_shell;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{Terminal, print_data, table};
+use quorate_protocol::units::quote_for_shell;
 
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     let args::Settings { command, timeout, output, connect } = args;

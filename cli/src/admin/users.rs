@@ -20,12 +20,12 @@ use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
 use crate::wildcard::print_wildcard;
 use quorate_cli_io::args::{Format, OperatorArgs};
 use quorate_cli_io::connect::{ClusterTarget, STATUS_TIMEOUT};
-use quorate_cli_io::data::words::quote_for_shell;
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{
     Terminal, confirm_at_terminal, is_at_terminal, json_line, print_data, print_message,
 };
 use quorate_cli_io::password::ask_password;
+use quorate_protocol::units::quote_for_shell;
 
 const MUST_LOG_IN: &str =
     "access control is on: every client must now log in with --user NAME or a client certificate";

@@ -8,9 +8,9 @@ use quorate_client::router::{Level, ReadOptions, Router};
 use crate::args::Data;
 use crate::wildcard::print_wildcard;
 use quorate_cli_io::args::Format;
-use quorate_cli_io::data::words::quote_for_shell;
 use quorate_cli_io::exit::Code;
 use quorate_cli_io::output::{CommandOutput, print_message};
+use quorate_protocol::units::quote_for_shell;
 
 /// The timeout for the read that decides whether to print a hint. It is short because hints are optional.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,5 @@
-//! Numbers with units, as people type them: `500ms`, `2h`, `16MiB`. Flags and settings share this parser.
+//! Numbers with units, as people type them: `500ms`, `2h`, `16MiB`. Flags and settings share this parser. Also has the
+//! other ways in which messages format a value.
 
 /// The names of units, each with its factor.
 pub type Units = [(&'static str, u64)];
@@ -36,6 +37,16 @@ pub fn format(number: u64, units: &Units) -> String {
         units.iter().rfind(|(_, factor)| number >= *factor && number.is_multiple_of(*factor));
     let (unit, factor) = dividing.unwrap_or(&units[0]);
     format!("{}{unit}", number / factor)
+}
+
+/// Quotes `word` as a single shell argument.
+#[must_use]
+pub fn quote_for_shell(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/-_.:".contains(letter);
+    match !word.is_empty() && word.chars().all(is_plain) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
 }
 
 /// Formats a count with its noun, as in `1 key`, `2 keys` and `2 addresses`. `noun` is the singular of a regular noun.

@@ -1,8 +1,8 @@
 //! Permissions: the single function that authorizes requests, based on the users and roles in the state.
 
 use quorate_protocol::access::{
-    AccessChange, Author, DEVICE_ROLE, Denial, Forbidden, Grant, Identity, Name, Permissions,
-    Principal, Proof, Role, SystemKey, USER_PLACEHOLDER, User,
+    AccessChange, Author, DEVICE_ROLE, Denial, Forbidden, Grant, Identity, MissingGrant, Name,
+    Permissions, Principal, Proof, Role, SuggestedRole, SystemKey, USER_PLACEHOLDER, User,
 };
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
@@ -229,6 +229,9 @@ impl LimitedUser<'_> {
             Action::Layer(txn) => self.txn(txn, Range::is_layer),
             Action::UseCursor(name) => self.cursor(name),
             Action::UseLease(lease) => self.lease(lease),
+            Action::Command(Command::Grant { key: Some(key), .. }) => {
+                self.writes_any().map_err(|_| self.lacks(&Range::Key(key.clone()), true))
+            }
             Action::Command(Command::Grant { .. }) => self.writes_any(),
             Action::Command(Command::Revoke { lease, .. }) => self.revokes(*lease),
             Action::Command(Command::Shard(command)) => self.shard(command),
@@ -284,16 +287,25 @@ impl LimitedUser<'_> {
         if self.is_observer || self.permissions.may_read(range) {
             Ok(())
         } else {
-            Err(Forbidden::Other(format!("read {range}")))
+            Err(self.lacks(range, false))
         }
     }
 
     fn writes(&self, range: &Range) -> Result<(), Forbidden> {
-        if self.permissions.may_write(range) {
-            Ok(())
-        } else {
-            Err(Forbidden::Other(format!("write {range}")))
-        }
+        if self.permissions.may_write(range) { Ok(()) } else { Err(self.lacks(range, true)) }
+    }
+
+    fn lacks(&self, range: &Range, is_write: bool) -> Forbidden {
+        let roles = self.store.user(self.name).map(|user| user.roles).unwrap_or_default();
+        let held = roles.iter().find(|role| *role == self.name || roles.len() == 1);
+        let namesake = self.store.system::<Role>(&SystemKey::Role(self.name.clone()));
+        let role = match (held, namesake) {
+            (Some(role), _) => SuggestedRole::Held(role.to_string()),
+            (None, None) if self.name.as_str() != DEVICE_ROLE => SuggestedRole::New,
+            (None, _) => SuggestedRole::Undecided,
+        };
+        let may_write = self.permissions.may_write(range);
+        Forbidden::Keys(MissingGrant { keys: range.clone(), is_write, may_write, role }.into())
     }
 
     /// Checks that the user has write permission for at least one key. Using leases requires this, because leases take

@@ -112,10 +112,9 @@ impl Problem {
     fn of_denial(denial: &Denial) -> Self {
         let why = denial.brief();
         match denial {
-            Denial::NoPermission { .. } => Self::new(
-                Code::Forbidden,
-                format!("{why}; root can grant permissions with `quorate role allow`"),
-            ),
+            Denial::NoPermission { user, what } => {
+                Self::new(Code::Forbidden, format!("{why}; {}", what.remedy(user)))
+            }
             Denial::Observer { .. } | Denial::Device { .. } => Self::new(Code::Forbidden, why),
             _ => Self::new(
                 Code::Unauthenticated,

@@ -50,15 +50,6 @@ pub fn quote(word: &str) -> String {
     }
 }
 
-/// Quotes `word` as a single shell argument.
-pub fn quote_for_shell(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_alphanumeric() || "/-_.:".contains(letter);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
-}
-
 fn is_space(letter: char) -> bool {
     letter.is_ascii_whitespace()
 }

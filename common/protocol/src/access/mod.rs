@@ -6,12 +6,15 @@
 //! * `principal`: the identity of a caller, and how the caller authenticated.
 //! * `records`: users, roles and their system keys.
 //! * `change`: the changes that an administrator can make to users and roles.
+//! * `missing_grant`: the advice in a denial.
 
 mod principal;
 mod records;
 mod change;
+mod missing_grant;
 
 pub use change::{ACCESS_CHANGES_MAX, AccessChange, AccessError};
+pub use missing_grant::{MissingGrant, SuggestedRole};
 pub use principal::{
     Author, DEVICE_ROLE, Denial, Forbidden, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT,
     Serial, Via,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::missing_grant::MissingGrant;
 use crate::ids::Revision;
 use crate::record::Key;
 use crate::time::Timestamp;
@@ -314,9 +315,9 @@ pub enum Denial {
     LoginEnded { user: Name },
     #[error(
         "permission denied: user {user} may not {}; log in as another user with --user NAME (for \
-         a prompt: `quorate shell --user NAME`), or ask the administrator to grant the permission \
-         with `quorate role allow`",
-        describe_action(.what)
+         a prompt: `quorate shell --user NAME`), or {}",
+        describe_action(.what),
+        .what.remedy(.user)
     )]
     NoPermission { user: Name, what: Forbidden },
     #[error(
@@ -340,6 +341,19 @@ pub enum Forbidden {
     /// Using a cursor that belongs to another user, or to the cluster.
     #[error("use the cursor {name} of another user")]
     ForeignCursor { name: String },
+    #[error("{0}")]
+    Keys(Box<MissingGrant>),
+}
+
+impl Forbidden {
+    /// Returns how the administrator can allow this action.
+    #[must_use]
+    pub fn remedy(&self, user: &Name) -> String {
+        match self {
+            Self::Keys(missing) => missing.remedy(user.as_str()),
+            _ => "ask the administrator".to_owned(),
+        }
+    }
 }
 
 impl From<&str> for Forbidden {

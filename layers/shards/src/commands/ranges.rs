@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::args::MovedKeys;
-use quorate_cli_io::data::words::quote_for_shell;
 use quorate_cli_io::exit::Failure;
+use quorate_protocol::units::quote_for_shell;
 
 pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
     let range = match keys.prefix {
