@@ -41,6 +41,7 @@ mod subscriber;
 pub use dispatch::{Feed, FeedItem, WatchId};
 pub use in_process::connect;
 pub use logins::{Arrival, LoginError, Logins};
+pub use passwords::TOKEN_TTL;
 pub use passwords::{check_password, reject_password};
 pub use subscriber::{Delivery, Subscriber};
 pub use ticket::{Caller, Credentials, PAGE_BYTES, Ticket, answer_bytes, result_bytes};

@@ -163,6 +163,7 @@ impl Logins {
         &self,
         visitor: &Visitor,
         (name, password): (&str, &str),
+        ttl: Duration,
     ) -> Result<(String, u64), LoginError> {
         let credentials = Credentials::password(name, password);
         let known = self.authenticate_password(visitor, &credentials, (name, password)).await?;
@@ -177,7 +178,7 @@ impl Logins {
         };
         known.checked_ms.store(now_ms(), Ordering::Relaxed);
         audit::login(&visitor.origin, &who, "was issued a token");
-        Ok(passwords::sign_token(name, &user, key))
+        Ok(passwords::sign_token(name, &user, key, ttl))
     }
 
     /// Returns whether access control is on.

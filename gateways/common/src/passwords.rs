@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -16,8 +17,8 @@ use quorate_transport::admission::owner::SourceAddress;
 use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
 use quorate_transport::sync::Mutex;
 
-/// The lifetime of a token. When a token expires, etcd clients log in again automatically.
-const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
+/// The default and maximum lifetime of a token. When a token expires, etcd clients log in again automatically.
+pub const TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// The maximum length of a token: a name, two 20-digit numbers, three dots, and 64 bytes in Base64.
 pub(crate) const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
@@ -116,8 +117,13 @@ pub async fn reject_password(name: Option<&Name>, from: &Origin) {
 }
 
 /// Returns a new token, and its expiry time.
-pub(crate) fn sign_token(name: &Name, user: &User, key: &PasswordKey) -> (String, u64) {
-    let until_ms = now_ms() + TOKEN_LASTS_MS;
+pub(crate) fn sign_token(
+    name: &Name,
+    user: &User,
+    key: &PasswordKey,
+    ttl: Duration,
+) -> (String, u64) {
+    let until_ms = now_ms() + ttl.min(TOKEN_TTL).as_millis() as u64;
     let claim = format!("{name}.{}.{until_ms}", user.password_set_at);
     (format!("{claim}.{}", BASE64.encode(key.sign(&claim))), until_ms)
 }

@@ -102,7 +102,8 @@ pub(crate) async fn authenticate(
         return Err(errors::auth_off());
     }
     let visitor = &gateway.ticket.as_ref().expect("a call has a ticket").visitor;
-    let issuing = logins.issue_token(visitor, (&request.name, &request.password));
+    let issuing =
+        logins.issue_token(visitor, (&request.name, &request.password), quorate_gateway::TOKEN_TTL);
     let (token, _) = issuing.await.map_err(errors::of_login)?;
     Ok(pb::AuthenticateResponse { header: gateway.plain_header(), token })
 }

@@ -1,13 +1,15 @@
-//! Parses the parameters and the body of a request. An unknown or repeated parameter is an error,
+//! Parses the parameters and the body of a request. An unknown or repeated parameter or field is an error,
 //! because ignoring a mistyped condition would change data.
 
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
-use axum::http::{StatusCode, Uri};
+use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
@@ -69,6 +71,45 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
 pub(crate) fn path_rest(uri: &Uri) -> Option<Bytes> {
     let rest = uri.path().splitn(4, '/').nth(3).filter(|rest| !rest.is_empty())?;
     Some(percent_decode_str(rest).collect())
+}
+
+/// The middleware that refuses the parts of a request that its handler would silently ignore.
+pub(crate) async fn refuse_unused(request: Request, next: Next) -> Result<Response, Problem> {
+    if !request.method().is_safe() && request.headers().contains_key("idempotency-key") {
+        return Err(Problem::malformed(
+            "Idempotency-Key is not supported, so a repeated request would be applied twice; remove the header, and \
+             give the change a condition, with If-Match or with `if` in a transaction",
+        ));
+    }
+    let path = request.uri().path();
+    let has_condition =
+        [IF_MATCH, IF_NONE_MATCH].iter().any(|name| request.headers().contains_key(name));
+    let has_no_key =
+        matches!(path.split('/').nth(2), Some("txn" | "leases" | "locks" | "elections" | "token"));
+    if has_condition && has_no_key && !request.method().is_safe() {
+        return Err(Problem::malformed(
+            "If-Match and If-None-Match apply only to the change of one key; use `if` in a transaction",
+        ));
+    }
+    let takes_body = match *request.method() {
+        Method::POST => {
+            matches!(path, "/v1/txn" | "/v1/leases" | "/v1/token")
+                || path.starts_with("/v1/publish/")
+        }
+        Method::PUT => true,
+        _ => false,
+    };
+    if takes_body || request.body().is_end_stream() {
+        return Ok(next.run(request).await);
+    }
+    let (head, body) = request.into_parts();
+    let Upload(body) = Upload::from_request(Request::from_parts(head.clone(), body), &()).await?;
+    // Some clients send an empty object with every POST.
+    if !matches!(body.trim_ascii(), b"" | b"{}") {
+        let why = "this request takes no body; put its parameters into the URL, as in ?ttl=30s or ?amount=5";
+        return Err(Problem::malformed(why));
+    }
+    Ok(next.run(Request::from_parts(head, Body::empty())).await)
 }
 
 /// The raw request body.
@@ -184,6 +225,14 @@ impl Time {
 /// Parses a number that has only digits.
 pub(crate) fn number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|_| is_digits(text))
+}
+
+/// Parses an ETag, with or without its quotes.
+pub(crate) fn etag_revision(text: &str) -> Option<quorate_client::Revision> {
+    // A proxy that compresses responses marks their tags as weak.
+    let quoted = text.strip_prefix("W/").unwrap_or(text).strip_prefix('"');
+    let digits = quoted.and_then(|it| it.strip_suffix('"')).unwrap_or(text);
+    number(digits).filter(|_| digits.len() < 20).map(quorate_client::Revision)
 }
 
 fn is_digits(text: &str) -> bool {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::http::{Method, StatusCode, Uri};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Extension, Router};
@@ -13,7 +13,7 @@ use axum::{Extension, Router};
 use crate::dashboard::Recorder;
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
-use crate::{caller, dashboard, guard, health, metrics, page, v1};
+use crate::{caller, dashboard, guard, health, input, metrics, page, v1};
 
 /// The dashboard's content security policy: no external resources, no inline scripts, and no framing.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
@@ -22,12 +22,12 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
 pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
     let api = v1::Api::new();
     let document = ([(CONTENT_TYPE, "application/json")], bytes::Bytes::from(api.document));
-    api.with_login
+    api.routes
+        .route_layer(from_fn(input::refuse_unused))
         .route("/api/cluster", get(dashboard::cluster).layer(Extension(recorder)))
         .route("/api/trace", post(dashboard::trace::record))
         .route("/api/{section}", get(dashboard::section))
         .route_layer(from_fn_with_state(gateway.clone(), caller::admit))
-        .merge(api.without_login)
         .route("/v1/openapi.json", get(move || std::future::ready(document.clone())))
         // Load balancers check with GET, HEAD or OPTIONS.
         .route("/healthz", any(health::healthz))

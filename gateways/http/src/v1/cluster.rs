@@ -1,23 +1,20 @@
 //! The status of the cluster, and tokens for its users.
 
-use std::sync::Arc;
-
-use axum::extract::State;
-use axum::http::request::Parts;
+use axum::body::HttpBody as _;
+use axum::extract::{FromRequest as _, Request};
 use axum::response::Response;
 use quorate_admin::health::{Health, ShardsHealth};
 use quorate_admin::{Usage, events};
 use quorate_client::router::ReadOptions;
-use quorate_gateway::{Credentials, PAGE_BYTES};
+use quorate_gateway::{Credentials, PAGE_BYTES, TOKEN_TTL};
 use quorate_protocol::metrics::now_ms;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::json::respond;
 use crate::CLUSTER_TIMEOUT;
 use crate::caller::{HttpCaller, arrival_of};
-use crate::gateway::Gateway;
-use crate::input::{NoParameters, Query};
+use crate::input::{JsonBody, NoParameters, Query, Time};
 use crate::problem::{Code, Problem};
 
 /// Read the status of the cluster
@@ -81,26 +78,44 @@ struct IssuedLogin {
     remaining_ms: u64,
 }
 
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewToken {
+    /// The time until the token expires. The default and the maximum is one day.
+    ttl: Option<Time>,
+}
+
 /// Exchange a password for a token
 ///
 /// Checking a password is slow on purpose, and an attacker who guesses it can delay the check. Checking a token is fast.
 #[utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
+    request_body = Option<NewToken>,
     responses(
-        (status = 200, description = "A token that is valid for a day.", body = IssuedLogin),
+        (status = 200, description = "The new token.", body = IssuedLogin),
         (status = 401, description = "The user or the password is wrong."),
     ),
 )]
 pub(super) async fn token(
-    State(gateway): State<Arc<Gateway>>,
+    caller: HttpCaller,
     _: Query<NoParameters>,
-    request: Parts,
+    request: Request,
 ) -> Result<Response, Problem> {
-    let arrival = arrival_of(&request.extensions);
-    let Credentials::Password { name, password, .. } = &arrival.credentials else {
+    let Credentials::Password { name, password } = &arrival_of(request.extensions()).credentials
+    else {
         let why = "send a user name and password with Basic authentication, as `curl -u` does";
         return Err(Problem::new(Code::Unauthenticated, why));
     };
+    let (name, password) = (name.clone(), password.clone());
+    let NewToken { ttl } = match request.body().is_end_stream() {
+        true => NewToken::default(),
+        false => JsonBody::from_request(request, &()).await?.0,
+    };
+    let ttl = ttl.map_or(TOKEN_TTL, |it| it.0);
+    if ttl.is_zero() || ttl > TOKEN_TTL {
+        return Err(Problem::new(Code::Invalid, "the `ttl` of a token must be from 1ms to 1d"));
+    }
+    let logins = &caller.gateway.logins;
     let (token, until_ms) =
-        gateway.logins.issue_token(&arrival.ticket.visitor, (name, password)).await?;
+        logins.issue_token(&caller.ticket.visitor, (&name, &password), ttl).await?;
     Ok(respond(&IssuedLogin { token, remaining_ms: until_ms.saturating_sub(now_ms()) }))
 }

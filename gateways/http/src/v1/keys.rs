@@ -16,7 +16,7 @@ use utoipa::IntoParams;
 use super::json::{Applied, RawValue, respond};
 use super::parameters::{Consistency, LeaseName, key_of, lifetime_of, read_options};
 use crate::caller::HttpCaller;
-use crate::input::{Flag, Query, RevisionParameter, Time, Upload, is_set, number};
+use crate::input::{Flag, Query, RevisionParameter, Time, Upload, etag_revision, is_set};
 use crate::problem::{Code, Problem};
 
 #[derive(Deserialize, IntoParams)]
@@ -123,7 +123,6 @@ pub(super) async fn write(
     Upload(value): Upload,
 ) -> Result<Response, Problem> {
     let key = key_of(&uri, key)?;
-    let compares = conditions(&key, &headers)?;
     let lifetime = match (lifetime_of(ttl, lease.as_ref())?, is_set(keep_lease)) {
         (lifetime, false) => lifetime,
         (Lifetime::PERMANENT, true) => Lifetime::Unchanged,
@@ -133,7 +132,7 @@ pub(super) async fn write(
         }
     };
     let put = Operation::Put(Put { lifetime, ..Put::of(key.clone(), value.into()) });
-    let revision = apply(&caller.client, &key, compares, Txn::of([put])).await?.revision;
+    let revision = apply(&caller.client, &key, &headers, Txn::of([put])).await?.revision;
     Ok((etag(revision), respond(&Applied { revision: revision.0 })).into_response())
 }
 
@@ -176,8 +175,7 @@ pub(super) async fn delete(
         return Err(Problem::malformed(why));
     }
     let key = key_of(&uri, key)?;
-    let result =
-        apply(&caller.client, &key, conditions(&key, &headers)?, Txn::delete(&key)).await?;
+    let result = apply(&caller.client, &key, &headers, Txn::delete(&key)).await?;
     if result.deleted() == 0 {
         return Err(no_such_key(&key));
     }
@@ -198,13 +196,14 @@ pub(super) async fn delete_named(
     delete(caller, uri, headers, parameters).await
 }
 
-/// Runs a change of one key if the conditions hold.
-async fn apply(
+/// Runs a change of one key if the conditions in the headers hold.
+pub(super) async fn apply(
     client: &Router,
     key: &Key,
-    compares: Vec<Compare>,
+    headers: &HeaderMap,
     mut txn: Txn,
 ) -> Result<TxnResult, Problem> {
+    let compares = conditions(key, headers)?;
     // Read the key only if there is a condition, so that an unconditional write needs no read
     // permission.
     if !compares.is_empty() {
@@ -242,7 +241,7 @@ fn etag(revision: Revision) -> [(HeaderName, String); 1] {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
-struct IfMatch {
+pub(super) struct IfMatch {
     /// With an ETag, the key must still have this revision (compare-and-swap). With `*`, the key
     /// must exist.
     #[param(
@@ -256,7 +255,7 @@ struct IfMatch {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
-struct IfAbsent {
+pub(super) struct IfAbsent {
     /// With `*`, the key must not exist. With an ETag, the key must not have this revision.
     #[param(
         rename = "If-None-Match",
@@ -280,12 +279,7 @@ impl Tag {
         let tag = match values[..] {
             [] => return Ok(None),
             ["*"] => Some(Self::Any),
-            [text] => {
-                // A proxy that compresses responses marks their tags as weak.
-                let quoted = text.strip_prefix("W/").unwrap_or(text).strip_prefix('"');
-                let digits = quoted.and_then(|it| it.strip_suffix('"')).unwrap_or(text);
-                number(digits).filter(|_| digits.len() < 20).map(|it| Self::Revision(Revision(it)))
-            }
+            [text] => etag_revision(text).map(Self::Revision),
             _ => None,
         };
         let why = || format!("the header {name} takes * or one ETag, such as \"42\"");

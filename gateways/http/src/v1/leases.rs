@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use super::json::{KeyFields, respond};
 use super::parameters::LeaseName;
 use crate::caller::HttpCaller;
-use crate::input::{JsonBody, NoParameters, Query, Time, Upload, path_rest};
+use crate::input::{JsonBody, NoParameters, Query, Time, path_rest};
 use crate::problem::{Code, Problem};
 
 #[derive(Deserialize, ToSchema)]
@@ -109,8 +109,6 @@ pub(super) async fn renew(
     caller: HttpCaller,
     uri: Uri,
     _: Query<NoParameters>,
-    // Some clients send an empty object, which would close the connection if it stayed unread.
-    _: Upload,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
     let shard = shard_of(&caller, &lease).await?;

@@ -35,14 +35,13 @@ use crate::gateway::Gateway;
 
 /// The routes of the API, and its OpenAPI document.
 pub(crate) struct Api {
-    pub(crate) with_login: Router<Arc<Gateway>>,
-    pub(crate) without_login: Router<Arc<Gateway>>,
+    pub(crate) routes: Router<Arc<Gateway>>,
     pub(crate) document: String,
 }
 
 impl Api {
     pub(crate) fn new() -> Self {
-        let (with_login, mut document) = OpenApiRouter::with_openapi(openapi::head())
+        let (routes, document) = OpenApiRouter::with_openapi(openapi::head())
             .routes(routes!(keys::read, keys::write, keys::delete))
             .routes(routes!(list::list, keys::write_named, keys::delete_named))
             .routes(routes!(operations::add))
@@ -62,10 +61,8 @@ impl Api {
             .routes(routes!(cluster::status))
             .routes(routes!(cluster::list_events))
             .routes(routes!(cluster::whoami))
+            .routes(routes!(cluster::token))
             .split_for_parts();
-        let (without_login, more) =
-            OpenApiRouter::new().routes(routes!(cluster::token)).split_for_parts();
-        document.merge(more);
-        Self { with_login, without_login, document: openapi::finish(&document) }
+        Self { routes, document: openapi::finish(&document) }
     }
 }

@@ -1,6 +1,6 @@
 //! The operations on one key other than read, write and delete: counters, TTLs and events.
 
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use quorate_client::router::command::{Add, Lifetime, Operation, OperationResult, Put, Txn};
 use quorate_client::{Client, TimeToLive};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::json::{Applied, RawValue, respond};
-use super::keys::no_such_key;
+use super::keys::{IfAbsent, IfMatch, apply, no_such_key};
 use super::parameters::key_of;
 use crate::caller::HttpCaller;
 use crate::input::{NoParameters, Query, Time, Upload};
@@ -36,25 +36,26 @@ struct Counter {
 ///
 /// A counter is a key whose value is a decimal integer. A missing key counts as 0.
 #[utoipa::path(post, path = "/v1/add/{*key}", tag = "Keys",
-    params(("key" = String, Path), AddParameters),
+    params(("key" = String, Path), AddParameters, IfMatch, IfAbsent),
     responses(
         (status = 200, description = "The counter was changed.", body = Counter),
+        (status = 412, description = "The condition was not met."),
         (status = 422, description = "The value is not an integer, or the sum would overflow."),
     ),
 )]
 pub(super) async fn add(
     caller: HttpCaller,
     uri: Uri,
+    headers: HeaderMap,
     Query(AddParameters { amount, ttl }): Query<AddParameters>,
-    Upload(body): Upload,
 ) -> Result<Response, Problem> {
-    let amount = amount.map_or(Ok(1), |text| text.parse()).ok().filter(|_| body.is_empty());
-    let amount = amount.ok_or_else(|| {
-        Problem::malformed("give the amount as an integer, as in ?amount=5, and send no body")
-    })?;
+    let amount = amount.map_or(Ok(1), |text| text.parse());
+    let amount =
+        amount.map_err(|_| Problem::malformed("give the amount as an integer, as in ?amount=5"))?;
     let ttl = ttl.map(Time::ttl).transpose()?.map(Into::into);
-    let add = Operation::Add(Add { key: key_of(&uri, None)?, amount, ttl });
-    let result = caller.client.txn(Txn::of([add])).await?.result;
+    let key = key_of(&uri, None)?;
+    let add = Operation::Add(Add { key: key.clone(), amount, ttl });
+    let result = apply(&caller.client, &key, &headers, Txn::of([add])).await?;
     let [OperationResult::Add(value)] = result.results[..] else {
         return Err(Problem::new(Code::OutcomeUnknown, "the response has no sum; read the key"));
     };
@@ -71,43 +72,50 @@ pub(super) struct ExpireParameters {
 
 /// Set the TTL of a key
 #[utoipa::path(post, path = "/v1/expire/{*key}", tag = "Keys",
-    params(("key" = String, Path), ExpireParameters),
+    params(("key" = String, Path), ExpireParameters, IfMatch),
     responses(
         (status = 200, description = "The key has the new TTL, and its old value.", body = Applied),
+        (status = 412, description = "The condition was not met."),
         (status = 404, description = "The key does not exist."),
     ),
 )]
 pub(super) async fn expire(
     caller: HttpCaller,
     uri: Uri,
+    headers: HeaderMap,
     Query(ExpireParameters { ttl }): Query<ExpireParameters>,
 ) -> Result<Response, Problem> {
-    set_lifetime(&caller, &uri, Lifetime::Ttl(ttl.ttl()?.into())).await
+    set_lifetime(&caller, &uri, &headers, Lifetime::Ttl(ttl.ttl()?.into())).await
 }
 
 /// Remove the TTL of a key
 #[utoipa::path(post, path = "/v1/keep/{*key}", tag = "Keys",
-    params(("key" = String, Path)),
+    params(("key" = String, Path), IfMatch),
     responses(
         (status = 200, description = "The key no longer expires.", body = Applied),
+        (status = 412, description = "The condition was not met."),
         (status = 404, description = "The key does not exist."),
     ),
 )]
 pub(super) async fn keep(
     caller: HttpCaller,
     uri: Uri,
+    headers: HeaderMap,
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
-    set_lifetime(&caller, &uri, Lifetime::PERMANENT).await
+    set_lifetime(&caller, &uri, &headers, Lifetime::PERMANENT).await
 }
 
 async fn set_lifetime(
     caller: &HttpCaller,
     uri: &Uri,
+    headers: &HeaderMap,
     lifetime: Lifetime,
 ) -> Result<Response, Problem> {
-    let put = Put { lifetime, ..Put::touch(key_of(uri, None)?) };
-    apply(caller, Txn::of([Operation::Put(put)])).await
+    let key = key_of(uri, None)?;
+    let put = Operation::Put(Put { lifetime, ..Put::touch(key.clone()) });
+    let revision = apply(&caller.client, &key, headers, Txn::of([put])).await?.revision.0;
+    Ok(respond(&Applied { revision }))
 }
 
 #[derive(Serialize, ToSchema)]
@@ -143,19 +151,22 @@ pub(super) async fn ttl(
 ///
 /// No key is changed. Watches on the key receive the body if they ask for events.
 #[utoipa::path(post, path = "/v1/publish/{*key}", tag = "Keys",
-    params(("key" = String, Path)),
+    params(("key" = String, Path), IfMatch),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The event was published.", body = Applied)),
+    responses(
+        (status = 200, description = "The event was published.", body = Applied),
+        (status = 412, description = "The condition was not met."),
+    ),
 )]
 pub(super) async fn publish(
     caller: HttpCaller,
     uri: Uri,
+    headers: HeaderMap,
     _: Query<NoParameters>,
     Upload(value): Upload,
 ) -> Result<Response, Problem> {
-    apply(&caller, Txn::publish(key_of(&uri, None)?, value)).await
-}
-
-async fn apply(caller: &HttpCaller, txn: Txn) -> Result<Response, Problem> {
-    Ok(respond(&Applied { revision: caller.client.txn(txn).await?.result.revision.0 }))
+    let key = key_of(&uri, None)?;
+    let revision =
+        apply(&caller.client, &key, &headers, Txn::publish(&key, value)).await?.revision.0;
+    Ok(respond(&Applied { revision }))
 }

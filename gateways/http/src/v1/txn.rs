@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 use super::json::{Item, respond};
 use super::parameters::{LeaseName, lifetime_of};
 use crate::caller::HttpCaller;
-use crate::input::{JsonBody, NoParameters, Query, Time};
+use crate::input::{JsonBody, NoParameters, Query, Time, etag_revision};
 use crate::problem::{Code, Problem};
 
 /// A transaction. If all conditions hold, `then` runs; otherwise `else` runs. A transaction may
@@ -46,10 +46,10 @@ struct Condition {
     key_base64: Option<String>,
     exists: Option<bool>,
     /// The expected revision of the key's last write, or 0 for a missing key.
-    revision: Option<RevisionNumber>,
+    revision: Option<RevisionField>,
     /// The expected revision at which the key was created. To check that a lock is still held, use
     /// the lock's `key`, and its `token` here.
-    created: Option<RevisionNumber>,
+    created: Option<RevisionField>,
     value: Option<String>,
     value_base64: Option<String>,
     /// The value must be an integer that is greater than this one. A missing key counts as 0.
@@ -58,21 +58,27 @@ struct Condition {
     below: Option<i64>,
 }
 
-/// A revision. Languages with only one type of number may write it as `5.0`.
+/// A revision, as a number or as an ETag. Languages with only one type of number may write it as `5.0`.
 #[derive(Deserialize, ToSchema)]
-#[serde(try_from = "f64")]
-#[schema(value_type = u64, maximum = 9_007_199_254_740_991_u64)]
-struct RevisionNumber(Revision);
+#[serde(untagged, expecting = "expected a revision, such as 42, or the ETag of a key")]
+enum RevisionField {
+    #[schema(value_type = u64)]
+    Number(f64),
+    Tag(String),
+}
 
-impl TryFrom<f64> for RevisionNumber {
-    type Error = String;
-
-    fn try_from(number: f64) -> Result<Self, String> {
-        let whole = number as u64;
-        let is_exact = whole as f64 == number && whole < 1 << 53;
-        is_exact
-            .then_some(Self(Revision(whole)))
-            .ok_or_else(|| format!("{number} is not a revision"))
+impl RevisionField {
+    fn convert(self) -> Result<Revision, Problem> {
+        let revision = match self {
+            Self::Number(number) => {
+                let whole = number as u64;
+                (whole as f64 == number && whole < 1 << 53).then_some(Revision(whole))
+            }
+            Self::Tag(text) => etag_revision(&text),
+        };
+        revision.ok_or_else(|| {
+            invalid("a revision must be a whole number, such as 42, or the ETag of a key")
+        })
     }
 }
 
@@ -216,8 +222,14 @@ impl Condition {
         let presence = |exists| if exists { Relation::NotEqual } else { Relation::Equal };
         let tests = [
             self.exists.map(|exists| (presence(exists), Target::Modified(Revision(0)))),
-            self.revision.map(|it| equal(Target::Modified(it.0))),
-            self.created.map(|it| equal(Target::Created(it.0))),
+            self.revision
+                .map(RevisionField::convert)
+                .transpose()?
+                .map(|it| equal(Target::Modified(it))),
+            self.created
+                .map(RevisionField::convert)
+                .transpose()?
+                .map(|it| equal(Target::Created(it))),
             optional("value", self.value, self.value_base64)?.map(|it| equal(Target::Value(it))),
             self.above.map(|it| (Relation::Greater, Target::Number(it))),
             self.below.map(|it| (Relation::Less, Target::Number(it))),

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
-use quorate_harness::attacks::web::{Connection, Events, basic, call, get, json};
+use quorate_harness::attacks::web::{Connection, Events, basic, call, get, json, post};
 use quorate_harness::{rss_anon_bytes, succeeds, wait_until};
+use serde_json::json;
 
 use super::start;
 
@@ -42,6 +43,18 @@ async fn a_token_has_the_permissions_of_its_user_and_ends_with_the_password() {
     let (name, problem) = events.next().unwrap();
     assert_eq!((name.as_str(), &problem["code"]), ("end", &"unauthenticated".into()));
     assert_eq!(write(&alice, "app/k"), 401);
+}
+
+#[tokio::test]
+async fn a_token_lasts_for_the_requested_time() {
+    let machine = Machine::with_passwords().await;
+    let request = |body| post(&machine.http, "/v1/token", &basic("alice", PASSWORD), &body);
+    assert_eq!(request(json!({ "ttl": "2d" })).0, 422);
+    assert_eq!(request(json!({ "expires": "1s" })).0, 400);
+    let token = json(&request(json!({ "ttl": "1s" })), 200);
+    assert!(token["remaining_ms"].as_u64().unwrap() <= 1_000, "{token}");
+    let login = format!("Authorization: Bearer {}\r\n", token["token"].as_str().unwrap());
+    wait_until("it has expired", || get(&machine.http, "/v1/whoami", &login).0 == 401);
 }
 
 #[tokio::test]

@@ -22,8 +22,10 @@ fn a_key_is_written_read_and_deleted_under_conditions() {
     ] {
         assert!(read.1.contains(header), "{header}: {}", read.1);
     }
-    let status =
-        |request: &str, header: &str| call(&http, request, &format!("{header}\r\n"), "new").0;
+    let status = |request: &str, header: &str| {
+        let body = if request.starts_with("PUT") { "new" } else { "" };
+        call(&http, request, &format!("{header}\r\n"), body).0
+    };
     let old = format!("If-Match: \"{}\"", put(&http, "k", "old"));
     let any = "If-Match: *";
     assert_eq!(status("GET /v1/kv/k", &old.replace("Match", "None-Match")), 304);
@@ -154,4 +156,55 @@ fn a_transaction_takes_one_branch() {
         json!([again["held"], again["results"][0]["items"][0]["value_base64"]]),
         json!([false, "/w=="])
     );
+}
+
+#[test]
+fn no_part_of_a_request_is_silently_ignored() {
+    let (_fleet, http) = start(&[]);
+    let revision = put(&http, "k", "1");
+    let (status, text) = call(&http, "POST /v1/add/k", "Idempotency-Key: 7\r\n", "");
+    assert!(status == 400 && text.contains("If-Match"), "{text}");
+    for request in [
+        "POST /v1/add/k",
+        "POST /v1/keep/k",
+        "DELETE /v1/kv/k",
+        "GET /v1/kv",
+        "POST /v1/leases/l1/renew",
+    ] {
+        let (status, text) = call(&http, request, "", r#"{"ttl": "1s"}"#);
+        assert!(status == 400 && text.contains("takes no body"), "{request}: {text}");
+    }
+    assert_eq!(call(&http, "POST /v1/kv/k", "", "v").0, 405);
+    for (path, status) in [
+        ("add/k", 412),
+        ("keep/k", 412),
+        ("expire/k?ttl=1h", 412),
+        ("publish/k", 412),
+        ("txn", 400),
+    ] {
+        assert_eq!(
+            call(&http, &format!("POST /v1/{path}"), "If-Match: \"1\"\r\n", "").0,
+            status,
+            "{path}"
+        );
+    }
+    assert_eq!(
+        json(&call(&http, "POST /v1/add/k", "", "{}"), 200),
+        json!({ "value": 2, "revision": revision + 1 })
+    );
+}
+
+#[test]
+fn a_transaction_takes_an_etag_as_a_revision() {
+    let (_fleet, http) = start(&[]);
+    let revision = put(&http, "k", "v");
+    let test =
+        |tag| post(&http, "/v1/txn", "", &json!({ "if": [{ "key": "k", "revision": tag }] }));
+    for tag in
+        [json!(format!("\"{revision}\"")), json!(revision.to_string()), json!(revision as f64)]
+    {
+        assert_eq!(json(&test(tag), 200)["held"], true);
+    }
+    assert_eq!(json(&test(json!("\"1\"")), 200)["held"], false);
+    assert_eq!(test(json!("newest")).0, 422);
 }
