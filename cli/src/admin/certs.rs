@@ -13,7 +13,7 @@ use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{AccessChange, Name, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
-use quorate_protocol::units::counted;
+use quorate_protocol::units::{self, TIMES};
 use quorate_transport::tls::{CERTIFICATE, Tls, read_certificate};
 
 use crate::args::{Issue, Renew, Revoke};
@@ -37,7 +37,7 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
     };
     for name in &args.names {
         let Issued { directory, owner, serial } =
-            certificates::issue(&args.authority.authority, name, &args.also, holder, args.days)?;
+            certificates::issue(&args.authority.authority, name, &args.also, holder, args.ttl)?;
         let directory = directory.display();
         print_message(&format!(
             "issued {directory} for {owner}; use it with --tls. Its serial is {serial}"
@@ -48,11 +48,11 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
 
 pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     for directory in &args.directories {
-        certificates::renew(&args.authority.authority, directory, args.days)?;
+        let ttl = certificates::renew(&args.authority.authority, directory, args.ttl)?;
         print_message(&format!(
             "renewed {}; it is valid for {}",
             directory.display(),
-            counted(args.days, "day")
+            units::format(ttl.as_millis() as u64, TIMES)
         ));
     }
     Ok(Code::Done)

@@ -1,12 +1,13 @@
 //! Arguments of the commands that manage certificates, users, roles and quotas.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::{Args, Subcommand, value_parser};
+use clap::{Args, Subcommand};
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
-use quorate_cli_io::args::{OperatorArgs, OutputArgs};
+use quorate_cli_io::args::{OperatorArgs, OutputArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {
@@ -47,10 +48,9 @@ pub(crate) struct Issue {
     /// cannot join the cluster
     #[arg(long, conflicts_with = "client")]
     pub(crate) observer: bool,
-    /// The number of days until the certificates expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
-    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
-    pub(crate) days: u32,
+    /// The time until the certificates expire, such as 30m or 90d
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "365d")]
+    pub(crate) ttl: Duration,
     #[command(flatten)]
     pub(crate) authority: AuthorityDir,
 }
@@ -60,10 +60,9 @@ pub(crate) struct Renew {
     /// Directories created by `quorate certs issue`. A machine's certificate is renewed for the name of its directory
     #[arg(value_name = "DIR", required = true)]
     pub(crate) directories: Vec<PathBuf>,
-    /// The number of days until the certificates expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
-    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
-    pub(crate) days: u32,
+    /// The time until the certificates expire, such as 30m or 90d [default: as long as they were valid before]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) authority: AuthorityDir,
 }

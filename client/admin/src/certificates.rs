@@ -28,7 +28,7 @@ use crate::AdminError;
 /// The file with the private key of the authority.
 pub const AUTHORITY_KEY: &str = "ca-key.pem";
 
-const AUTHORITY_DAYS: u32 = 3_650;
+const AUTHORITY_TTL: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 
 /// Certificates are valid from an hour ago, because the clocks of machines differ.
 const BACKDATED: Duration = Duration::from_secs(3_600);
@@ -66,7 +66,7 @@ pub fn init(directory: &Path) -> Result<(), AdminError> {
     create_directory(directory)?;
     let key = new_key()?;
     let mut params = authority()?;
-    valid_for(&mut params, AUTHORITY_DAYS);
+    valid_for(&mut params, AUTHORITY_TTL);
     let certificate = params.self_signed(&key).map_err(AdminError::unavailable)?;
     write(directory, AUTHORITY_KEY, &key.serialize_pem())?;
     write(directory, AUTHORITY, &certificate.pem())
@@ -79,7 +79,7 @@ pub fn issue(
     name: &str,
     also: &[String],
     holder: CertificateHolder,
-    days: u32,
+    ttl: Duration,
 ) -> Result<Issued, AdminError> {
     let serial = Serial::new(Timestamp(now_ms()), random()?);
     let owner = match holder {
@@ -110,21 +110,27 @@ pub fn issue(
     let directory = authority.join(name);
     if directory.join(CERTIFICATE).exists() {
         return Err(AdminError::invalid(format!(
-            "{0} already contains a certificate; renew it with `quorate certs renew {0}`. If the \
-             certificate is revoked or needs different names, delete the directory first",
+            "{0} already contains a certificate; renew it with `quorate certs renew {0}`. To \
+             replace it, move the directory aside first. The old certificate stays valid until you revoke it with \
+             `quorate certs revoke`",
             directory.display()
         )));
     }
     let key = authority_key(authority)?;
     create_directory(&directory)?;
     write(&directory, AUTHORITY, &read_authority(authority, AUTHORITY)?)?;
-    sign(key, &directory, (&owner, serial), also, days)?;
+    sign(key, &directory, (&owner, serial), also, ttl)?;
     Ok(Issued { directory, owner, serial })
 }
 
 /// Replaces the key and certificate in `directory`. Refuses a certificate that another authority issued. The new
-/// certificate keeps the serial, so revoking it also revokes the versions from before the renewal.
-pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminError> {
+/// certificate keeps the serial, so revoking it also revokes the versions from before the renewal. Without `ttl`,
+/// it is valid for as long as the old one was. Returns that time.
+pub fn renew(
+    authority: &Path,
+    directory: &Path,
+    ttl: Option<Duration>,
+) -> Result<Duration, AdminError> {
     let (owner, serial) =
         read_certificate(&directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
     let key = authority_key(authority)?;
@@ -145,12 +151,19 @@ pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminE
         )));
     }
     let also = other_names(directory)?;
+    let validity =
+        read_chain(directory)?.first().expect("it was read above").tbs_certificate.validity;
+    let lasted = validity
+        .not_after
+        .to_unix_duration()
+        .saturating_sub(validity.not_before.to_unix_duration());
+    let ttl = ttl.unwrap_or(lasted.saturating_sub(BACKDATED));
     // While the authority is being rotated, the file also contains a second authority. Do not overwrite the file then,
     // because both must stay trusted.
     if !trusted.contains(ours.trim()) {
         write(directory, AUTHORITY, &ours)?;
     }
-    sign(key, directory, (&owner, serial), &also, days)
+    sign(key, directory, (&owner, serial), &also, ttl).map(|()| ttl)
 }
 
 /// The identifier of the key that signed the certificate in `directory`, if the certificate includes one.
@@ -217,7 +230,7 @@ fn sign(
     directory: &Path,
     (owner, serial): (&Principal, Serial),
     also: &[String],
-    days: u32,
+    ttl: Duration,
 ) -> Result<(), AdminError> {
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
@@ -243,7 +256,7 @@ fn sign(
     // Serial numbers must be unique within an authority, so each renewal appends four random bytes.
     let number = [&serial.0[..], &random::<4>()?].concat();
     params.serial_number = Some(SerialNumber::from(number));
-    valid_for(&mut params, days);
+    valid_for(&mut params, ttl);
     let key = new_key()?;
     let certificate = params.signed_by(&key, &issuer).map_err(AdminError::unavailable)?;
     // Write the certificate last: running processes reload when it changes, and need the new key by then.
@@ -273,10 +286,10 @@ fn authority() -> Result<CertificateParams, AdminError> {
     Ok(params)
 }
 
-fn valid_for(params: &mut CertificateParams, days: u32) {
+fn valid_for(params: &mut CertificateParams, ttl: Duration) {
     let now = SystemTime::now();
     params.not_before = (now - BACKDATED).into();
-    params.not_after = (now + Duration::from_secs(u64::from(days) * 24 * 3_600)).into();
+    params.not_after = (now + ttl).into();
 }
 
 fn create_directory(path: &Path) -> Result<(), AdminError> {
@@ -294,8 +307,10 @@ fn write(directory: &Path, name: &str, text: &str) -> Result<(), AdminError> {
 mod tests {
     use super::*;
 
+    const DAY: Duration = Duration::from_secs(24 * 3_600);
+
     #[test]
-    fn a_renewed_certificate_keeps_its_owner_and_its_serial() {
+    fn a_renewed_certificate_keeps_its_owner_its_serial_and_its_ttl() {
         let dir = tempfile::tempdir().unwrap();
         let issued = |name: &str, client| {
             issue(
@@ -303,7 +318,7 @@ mod tests {
                 name,
                 &[],
                 if client { CertificateHolder::User } else { CertificateHolder::Machine },
-                1,
+                DAY,
             )
         };
         init(dir.path()).unwrap();
@@ -316,7 +331,7 @@ mod tests {
             let first = read_certificate(&file).unwrap();
             assert_eq!(first.0.name().map(Name::as_str), client.then_some(name));
             assert_ne!(first.1.issued(), Timestamp(0));
-            renew(dir.path(), &directory, 2).unwrap();
+            assert_eq!(renew(dir.path(), &directory, None).unwrap(), DAY);
             assert_ne!(fs::read(&file).unwrap(), text);
             assert_eq!(read_certificate(&file).unwrap(), first);
         }
@@ -327,12 +342,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         init(dir.path()).unwrap();
         let also = ["*.db.example", "10.0.0.1", "::1"].map(String::from);
-        let issued = issue(dir.path(), "db", &also, CertificateHolder::Machine, 1).unwrap();
-        renew(dir.path(), &issued.directory, 1).unwrap();
+        let issued = issue(dir.path(), "db", &also, CertificateHolder::Machine, DAY).unwrap();
+        renew(dir.path(), &issued.directory, Some(DAY)).unwrap();
         assert_eq!(other_names(&issued.directory).unwrap(), also);
         for wrong in ["root.user.quorate.internal", "*.quorate.internal", "db:4747", ""] {
             assert!(
-                issue(dir.path(), "other", &[wrong.to_owned()], CertificateHolder::Observer, 1)
+                issue(dir.path(), "other", &[wrong.to_owned()], CertificateHolder::Observer, DAY)
                     .is_err(),
                 "{wrong}"
             );
@@ -355,19 +370,20 @@ mod tests {
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         init(&old).unwrap();
         init(&new).unwrap();
-        // With zero days, the certificate expires immediately.
-        let directory = issue(&new, "db", &[], CertificateHolder::Machine, 0).unwrap().directory;
+        // The certificate expires immediately.
+        let directory =
+            issue(&new, "db", &[], CertificateHolder::Machine, Duration::ZERO).unwrap().directory;
         let files =
             || [AUTHORITY, KEY, CERTIFICATE].map(|name| fs::read(directory.join(name)).unwrap());
         let both = [&old, &new].map(|it| read_authority(it, AUTHORITY).unwrap()).concat();
         fs::write(directory.join(AUTHORITY), &both).unwrap();
         let before = files();
 
-        let refusal = renew(&old, &directory, 1).unwrap_err().to_string();
+        let refusal = renew(&old, &directory, Some(DAY)).unwrap_err().to_string();
         assert!(refusal.contains("--authority"), "{refusal}");
         assert_eq!(files(), before);
 
-        renew(&new, &directory, 1).unwrap();
+        renew(&new, &directory, Some(DAY)).unwrap();
         let [trusted, _, certificate] = files();
         assert_eq!(trusted, both.as_bytes());
         assert_ne!(certificate, before[2]);

@@ -426,7 +426,7 @@ fn new_certificates_are_taken_up_without_a_restart() {
         status["nodes"][0]["certificate_days"].as_u64().unwrap()
     };
     assert_eq!(expires(), 364);
-    run_ok(machine.path(), &["certs", "renew", "quorate-certs/machine", "--days", "20"]);
+    run_ok(machine.path(), &["certs", "renew", "quorate-certs/machine", "--ttl", "20d"]);
     wait_until("it shows the new one", || expires() == 19);
     let status = machine.run_ok("machine", &["status"]);
     assert!(status.contains("certificate expires in 19 days"), "{status}");
