@@ -428,6 +428,13 @@ pub(crate) struct Watch {
     /// QUORATE_INDEX numbers the runs within a revision, starting at 0
     #[arg(long)]
     pub(crate) events: bool,
+    /// Print nothing, and exit as soon as the key has this value, also if it has the value already
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["prefix", "after", "limit", "initial", "exec", "events", "cursor"])]
+    pub(crate) until: Option<String>,
+    /// With --until, give up after this time, and exit with 6 [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = parse_wait, requires = "until")]
+    pub(crate) wait: Option<Duration>,
     /// Resume from the position saved in this named cursor; a new cursor starts at the current revision. If several
     /// watches use the same cursor, one is active and the others are on standby. With --exec, the cursor advances after
     /// each successful run, and a failed run is retried; with --limit, a failed run ends the watch instead

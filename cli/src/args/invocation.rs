@@ -65,6 +65,7 @@ mod tests {
         let table = [
             ("top", "`quorate status`"),
             ("member list", "`quorate machine`"),
+            ("restore saved", "`quorate recover --from FILE`"),
             ("KEYS *", "`list PREFIX`"),
             ("kv get k", "`quorate get KEY`"),
             ("machine list", "`quorate status`"),

@@ -38,6 +38,16 @@ const COMMAND_TIPS: &[(&str, &str)] = &[
     ("persist", "to remove the time to live of a key, use `keep KEY`"),
     ("decr incrby decrby", "to change a counter, use `add KEY N`; N may be negative"),
     ("subscribe psubscribe", "to receive events, use `watch KEY --events`"),
+    (
+        "restore",
+        "to found a cluster from a backup, use `quorate recover --from FILE`; to load the keys of a backup \
+         into a running cluster, use `quorate import FILE`",
+    ),
+    (
+        "sync",
+        "to make a prefix equal to a directory, use `quorate import DIR --prefix PREFIX --prune`",
+    ),
+    ("wait", "to wait for a value, use `watch KEY --until VALUE`"),
     ("snapshot save bgsave dump", "to save a snapshot, use `backup FILE`"),
     (
         "compact compaction defrag",

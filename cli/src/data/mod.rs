@@ -209,9 +209,10 @@ async fn run(
         Data::History(args) => return watch::history(client, args).await.map(|()| None),
         Data::Undo(args) => undo::undo(client, &args, input.may_ask).await?,
         Data::Watch(args) => {
-            match &args.cursor {
-                Some(name) => cursor::watch(client, &args, name).await?,
-                None => watch::watch(client, args).await?,
+            match (&args.cursor, &args.until) {
+                (Some(name), _) => cursor::watch(client, &args, name).await?,
+                (None, Some(value)) => watch::until(client, &args, value).await?,
+                (None, None) => watch::watch(client, args).await?,
             }
             return Ok(None);
         }

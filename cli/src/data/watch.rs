@@ -3,6 +3,7 @@
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use quorate_cli_io::data::lines::{change_kind, change_lines, last_write};
@@ -11,12 +12,13 @@ use quorate_client::router::{Changes, Listing, Router, ShardListing, command};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Revision};
 use tempfile::NamedTempFile;
+use tokio::time::timeout;
 
 use super::keys::{prefix_range, read_options};
 use crate::args::{self};
 use quorate_cli_io::args::RequestArgs;
 use quorate_cli_io::connect::variable_for_child;
-use quorate_cli_io::exit::Failure;
+use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), Failure> {
@@ -167,6 +169,30 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
             };
             run.add(change, request)?;
         }
+    }
+}
+
+/// Waits until a key has a value, even if only for one revision.
+pub(crate) async fn until(client: &Router, args: &args::Watch, value: &str) -> Result<(), Failure> {
+    let started = Instant::now();
+    let range = watched_range(args);
+    let is_wanted = |item: &Item| item.value.as_bytes() == value.as_bytes();
+    let options = read_options(args.common.request, args.consistency);
+    let (got, found) = client.get(Get::of(range.clone()), options).await?;
+    if got.items.iter().any(is_wanted) {
+        return Ok(());
+    }
+    let mut changes = Changes::new(client, range.clone(), found.result.revision);
+    let written = async {
+        while !changes.next().await?.iter().filter_map(|it| it.item.as_ref()).any(is_wanted) {}
+        Ok(())
+    };
+    let left = args.wait.map_or(Duration::MAX, |wait| wait.saturating_sub(started.elapsed()));
+    tokio::select! {
+        written = timeout(left, written) => written.unwrap_or_else(|_| {
+            Err(Failure::new(Code::Unmet, format!("timed out: {range} was not seen with the value of --until")))
+        }),
+        _ = tokio::signal::ctrl_c() => Err(Failure::unavailable("interrupted")),
     }
 }
 
