@@ -245,6 +245,7 @@ pub(crate) async fn status(
         errors: errors.into_iter().flatten().collect(),
         db_size_in_use: signed(node.state_bytes),
         is_learner: matches!(node.role, Role::Learner | Role::Joining),
+        db_size_quota: signed(node.state_bytes_max),
     })
 }
 

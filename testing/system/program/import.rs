@@ -304,6 +304,10 @@ fn https_needs_the_right_certificates() {
     assert_ends(&both.import(&["--etcd-cacert", "ca.pem"]), 5, &["--etcd-cert"]);
     assert_ends(&trusting("other.pem"), 5, &["TLS failed", "--etcd-cacert"]);
     assert_ends(&trusting("client.key"), 2, &["client.key contains no certificate"]);
+    let old = concat!(env!("CARGO_MANIFEST_DIR"), "/program/x509-version-1.pem");
+    let output =
+        both.import(&["--etcd-cacert", "ca.pem", "--etcd-cert", old, "--etcd-key", "client.key"]);
+    assert_ends(&output, 2, &["certificate of version 3"]);
     assert_ends(&trusting("ca.pem"), 0, &[]);
     assert_eq!(both.new.contents(), b"k\nv\n");
 }

@@ -46,6 +46,7 @@ async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
         assert_eq!(code, 200, "{path}: {body}");
         serde_json::from_str::<Json>(&body).unwrap()
     };
+    assert!(post("/v3/maintenance/status", "{}")["dbSizeQuota"].is_string());
     for version in ["v3", "v3beta", "v3alpha"] {
         let read = post(&format!("/{version}/kv/range"), r#"{"key":"aw=="}"#);
         assert_eq!(read["kvs"][0]["value"], "dg==");

@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore};
 
 /// etcd's default client port.
 const PORT_DEFAULT: u16 = 2_379;
@@ -95,7 +95,15 @@ fn connector(Certificates { authority, client }: Certificates<'_>) -> Result<Tls
             let secret = PrivateKeyDer::from_pem_file(key)
                 .map_err(|error| unreadable(key, "private key", &error))?;
             builder.with_client_auth_cert(read_certificates(certificate)?, secret).map_err(
-                |why| format!("cannot use {} with {}: {why}", certificate.display(), key.display()),
+                |why| match why {
+                    Error::InvalidCertificate(_) => format!(
+                        "cannot use {}: it must be an X.509 certificate of version 3, and `openssl x509 -text -in FILE` \
+                         shows its version. OpenSSL issues version 1 if there is no extension, so sign it again with \
+                         `-extfile <(echo extendedKeyUsage=clientAuth)`",
+                        certificate.display()
+                    ),
+                    _ => format!("cannot use {} with {}: {why}", certificate.display(), key.display()),
+                },
             )?
         }
     };
