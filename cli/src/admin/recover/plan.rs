@@ -169,7 +169,11 @@ pub(super) fn describe(
         .filter(|it| it.behind > 0 && it.cursor.name.as_str() != CURSOR)
         .map(|it| it.cursor.name.to_string())
         .collect();
-    lines.push("The history of old values is dropped. Watches end, and locks and leases expire after their TTL.".to_owned());
+    lines.push(
+        "The history of old values is dropped. Watches end, and locks and leases expire after their TTL. A lock that was \
+         taken after the kept state is free at once, so stop the clients that may hold one."
+            .to_owned(),
+    );
     if !unread.is_empty() {
         lines.push(format!(
             "The readers of these cursors lose the changes that they have not read: {}.",
@@ -180,7 +184,7 @@ pub(super) fn describe(
     let founders: Vec<_> = machines.founders().map(|it| it.address.as_str()).collect();
     let nodes = machines.founders().filter(|it| it.survey.node.is_some()).count();
     lines.push(format!(
-        "A new cluster starts on {}, and stores each write on {} until more machines join. Their old data is set \
+        "A new cluster starts on {}, and stores each write on at least {}. Their old data is set \
          aside, not deleted.",
         founders.join(", "),
         counted(nodes / 2 + 1, "machine")
