@@ -2,52 +2,26 @@
 
 import json
 import sys
-import time
-from http.client import HTTPException
 
-from quorate import Refused, call, send
+from quorate import Client, Compacted, Error, Unavailable
 
 
-def show(settings):
-    print(json.dumps(settings, sort_keys=True, separators=(",", ":")), flush=True)
+def follow(db: Client) -> None:
+    settings: dict[str, str] = {}
+    # The watch begins with the existing keys, and continues at another machine if its own fails.
+    for change in db.watch(prefix="app/", initial=True):
+        if change.raw is None:
+            del settings[change.key]
+        else:
+            settings[change.key] = change.raw.decode(errors="replace")
+        print(json.dumps(settings, sort_keys=True, separators=(",", ":")), flush=True)
 
 
-def text(fields, name):
-    """Data that is not UTF-8 arrives in a base64 field instead. This program prints it undecoded."""
-    return fields.get(name, fields.get(f"{name}_base64"))
-
-
-def follow():
-    settings, page = {}, ""
+with Client() as db:
     while True:
-        found = call("GET", f"kv?prefix=app/{page}")
-        settings.update((text(item, "key"), text(item, "value")) for item in found["items"])
-        if not found["next"]:
-            break
-        page = f"&page={found['next']}"
-    show(settings)
-
-    # The watch starts at the position of the list, so it misses no change. An idle stream sends a line every five seconds.
-    with send("GET", f"watch?prefix=app/&after={found['position']}", timeout=20) as stream:
-        for line in stream:
-            if not line.startswith(b"data: ") or not line.endswith(b"\n"):
-                continue
-            event = json.loads(line[6:])
-            if event.get("change") == "write":
-                settings[text(event, "key")] = text(event, "value")
-                show(settings)
-            elif event.get("change") == "delete":
-                del settings[text(event, "key")]
-                show(settings)
-
-
-while True:
-    try:
-        follow()
-    except Refused as error:
-        # Status 410 asks for a new list. Trying again does not fix a wrong password.
-        if error.status != 410:
+        try:
+            follow(db)
+        except (Compacted, Unavailable) as error:
+            print(f"starting again: {error}", file=sys.stderr)
+        except Error as error:
             sys.exit(str(error))
-    except (OSError, HTTPException) as error:
-        print(f"trying again: {error}", file=sys.stderr)
-    time.sleep(1)
