@@ -36,7 +36,7 @@ jobs:
           - spec seeds seeds-shards mutants
           - seeds-mqtt seeds-ledger seeds-sites seeds-archive properties
           - power releases costs attacks crowds
-          - watches comparison sites shards api
+          - watches comparison sites shards workers api
           - network gray upgrade boot floating
           - clients devices perfetto
           - archive
