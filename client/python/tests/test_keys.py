@@ -133,22 +133,20 @@ def test_a_given_token_is_used_until_it_expires(cluster: Cluster) -> None:
 
 
 def test_a_forked_process_shares_no_connection_lock_or_watch(db: Client) -> None:
-    db.write("shop/parent", "parent")
-    db.write("shop/child", "child")
-    changes = db.watch("shop/k", timeout=30)
+    changes = db.watch("shop/count", timeout=30)
     with db.lock("shop/fork") as lock:
         child = os.fork()
-        name = "parent" if child else "child"
-        is_right = False
-        try:
-            if not child:
+        if not child:
+            status = 1
+            try:
                 with pytest.raises(Invalid):
                     next(changes)
-            is_right = all(db.read(f"shop/{name}") == name for _ in range(50))
-        finally:
-            if not child:
+                db.add("shop/count")
                 db.close()
-                os._exit(0 if is_right else 1)
-        assert is_right and os.waitpid(child, 0)[1] == 0
-        db.write("shop/k", "v", require=lock)
-    assert next(changes).value == "v"
+                status = 0
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+        # This would fail on a TLS connection that the child has used.
+        assert db.add("shop/count", require=lock) == 2
+    assert [next(changes).value, next(changes).value] == ["1", "2"]
