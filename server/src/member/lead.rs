@@ -253,6 +253,20 @@ impl RegistryMember {
         self.immediate.extend(released.map(|(_, effect, _)| effect));
     }
 
+    /// Whether this server leads, and the response of another has just become overdue. The coordinator may be on that
+    /// machine, so an election may follow.
+    #[must_use]
+    pub fn has_just_lost_contact(&self) -> bool {
+        let suspect_after = self.suspect_after();
+        let is_overdue = |peer: &Peer| {
+            peer.unanswered_since.is_some_and(|since| {
+                let due = since + peer.round_trip + Millis(suspect_after.0 / 5);
+                due < self.now && self.now < due + suspect_after
+            })
+        };
+        matches!(self.role, Role::Leader(_)) && self.peers.values().any(is_overdue)
+    }
+
     /// Whether a registry member has confirmed this server's leadership in response to a recent request.
     pub(super) fn confirmed_lately(&self, disk_id: DiskId) -> bool {
         self.confirmed_within(disk_id, self.suspect_after())

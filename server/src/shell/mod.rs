@@ -275,6 +275,9 @@ async fn run(
             () = &mut tick => {
                 ticked_at = Instant::now();
                 shell.step(Event::Tick);
+                if shell.member.has_just_lost_contact() {
+                    shell.connect_to_nodes();
+                }
             }
             accepted = listener.accept() => match accepted {
                 Ok(accepted) if accepted.service() == Service::RegistryMember => {
@@ -364,6 +367,13 @@ impl Shell {
         self.name_recording();
     }
 
+    /// Opens the connections for an election, which takes two or three round trips.
+    fn connect_to_nodes(&self) {
+        if let Some(state) = self.member.record().state() {
+            self.nodes.open(&state.directory);
+        }
+    }
+
     /// Names the cluster in the recordings of this process, unless its node does that.
     fn name_recording(&self) {
         if let Some(state) = self.member.record().state().filter(|_| self.node.is_none()) {
@@ -428,9 +438,7 @@ impl Shell {
         if let RegistryRequest::ReportCoordinator { report } = &request {
             self.log.vote(report);
             // The registry may have lost its leader too, so any server may soon hold the election.
-            if let Some(state) = self.member.record().state() {
-                self.nodes.open(&state.directory);
-            }
+            self.connect_to_nodes();
         }
         let what = match &request {
             RegistryRequest::Set { change } => {

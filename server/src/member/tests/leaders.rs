@@ -71,3 +71,18 @@ fn a_leader_with_a_slow_disk_stays_longer_before_it_steps_aside() {
     let slow_ms = time_to_step_aside(&mut it, &[2]).unwrap();
     assert!(fast_ms < 5_000 && slow_ms > 10_000, "{fast_ms} ms and {slow_ms} ms");
 }
+
+#[test]
+fn a_leader_expects_an_election_soon_after_a_member_falls_silent_but_not_for_ever() {
+    let mut it = Single::leader(3, &[2, 3]);
+    let mut expects_after = |responding: &[u32], ticks: u32| {
+        for _ in 0..ticks {
+            it.wait(50);
+            it.serve(responding);
+        }
+        it.member.has_just_lost_contact()
+    };
+    assert!(!expects_after(&[2, 3], 20));
+    assert!(expects_after(&[2], 6));
+    assert!(!expects_after(&[2], 20));
+}
