@@ -40,6 +40,10 @@ use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::process::block_on;
 use quorate_cli_io::{connect, context, logging, output};
 
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> ExitCode {
     quorate_cli_io::invocation::main(invocation::parse, run)
 }
