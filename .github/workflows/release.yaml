@@ -38,7 +38,7 @@ jobs:
         with:
           environment-name: release
           create-args: kubernetes-helm syft
-      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu wrk
+      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu nghttp2-client
       - run: rustup toolchain install 1.95 --component llvm-tools --target aarch64-unknown-linux-gnu && rustup default 1.95
       - run: deploy/publish build
         shell: bash -el {0}
