@@ -460,7 +460,7 @@ mod tests {
                 let never = matches!(long, "help" | "version" | "yes" | "force");
                 // These options select the target of a command: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
-                            limit reverse file after exec list value merge skip wait client days \
+                            limit reverse file after exec list value merge skip wait client until \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
                             status resend position-key via observer shard into replaces name \
