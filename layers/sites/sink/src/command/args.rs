@@ -53,7 +53,7 @@ pub struct PostgresSink {
     #[arg(long, env = "QUORATE_KEEP", value_name = "TIME", value_parser = parse_keep)]
     pub(crate) keep: Option<Duration>,
     /// Continue with the cluster that has this id, even though its history differs from the
-    /// database's, as after a move from 1.x. Keeps all rows, and records a gap
+    /// database's, as after a rollback of its disks. Keeps all rows, and records a gap
     #[arg(long, env = "QUORATE_ADOPT_CLUSTER", value_name = "ID")]
     pub(crate) adopt_cluster: Option<ClusterId>,
     /// Reconnect if a database does not respond within this time
