@@ -13,7 +13,7 @@
 //!   measurements, such as failover.
 //! * `testbed`: scratch directories and free ports; `processes`: the processes of a cluster; `machine`: a
 //!   description of the hardware.
-//! * `results`: everything that a run measured; `tables`, `picture`: the same as Markdown and as SVG.
+//! * `results`: everything that a run measured; `tables`: the same as Markdown.
 //! * `etcd_port`: a separate command, which compares two `quorate` programs through their etcd port.
 //! * `mqtt`: another one, which measures the MQTT broker.
 //!
@@ -34,7 +34,6 @@ mod processes;
 mod machine;
 mod results;
 mod tables;
-mod picture;
 mod etcd_port;
 mod mqtt;
 
@@ -43,7 +42,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::{Args, Parser, Subcommand};
 
 use crate::data::{Data, KEYS};
@@ -110,9 +109,6 @@ struct Measure {
     /// The file for the raw results, as JSON
     #[arg(long)]
     out: PathBuf,
-    /// Draw the throughput into this SVG file
-    #[arg(long)]
-    picture: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
     /// The measured duration of each row
@@ -202,14 +198,6 @@ async fn run(args: Measure) -> Result<()> {
         write(&run.results, &args.out)?;
     }
     print!("{}", tables::markdown(&run.results)?);
-    if let Some(path) = &args.picture {
-        ensure!(
-            !run.results.samples.is_empty(),
-            "no load was measured, so there is nothing to draw"
-        );
-        fs::write(path, picture::draw(&run.results))
-            .with_context(|| format!("{}", path.display()))?;
-    }
     Ok(())
 }
 
