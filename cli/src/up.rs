@@ -58,7 +58,7 @@ fn dir_of(cluster: LocalCluster) -> Result<PathBuf, Failure> {
     Ok(shard_dir(&dir, cluster.shard.map_or(1, |shard| shard.0)))
 }
 
-/// Refuses a local cluster of release 1.x, before any machine of it is started or stopped.
+/// Refuses a local cluster of a release that is too old, before any machine of it is started or stopped.
 fn check_release(dir: &Path) -> Result<(), Failure> {
     let shards = further_shards(dir).into_iter().chain([1]).map(|shard| shard_dir(dir, shard));
     let mut entries = shards.flat_map(std::fs::read_dir).flatten().flatten();

@@ -171,9 +171,9 @@ impl Machine {
     }
 }
 
-/// Refuses any directory of release 1.x, before the server or the node writes to it.
+/// Refuses any directory of a release that is too old, before the server or the node writes to it.
 fn check_release(data: &Path) -> Result<(), Error> {
-    if let Err(why @ StateFileError::Release1x { .. }) = state_file::read(data) {
+    if let Err(why @ StateFileError::TooOld { .. }) = state_file::read(data) {
         return Err(Error::config(why));
     }
     quorate_node::shell::check_release(data).map_err(Error::config)

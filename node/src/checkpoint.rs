@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::ids::DiskId;
-use quorate_protocol::since::MOVE_FROM_1X;
+use quorate_protocol::since::MOVE_BY_BACKUP;
 use quorate_store::{BadSnapshot, Loading, Part, Store};
 
 use crate::core::recover::reconcile;
@@ -80,8 +80,8 @@ fn check_header(
     from.take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     if owner(head, MAGIC_OF_1X).is_some() {
-        let why = format!("{name} belongs to Quorate 1.x, and this release cannot use it");
-        return Err(OpenError::Foreign(format!("{why}; {MOVE_FROM_1X}")));
+        let why = format!("{name} belongs to an old release of Quorate, and this one cannot use it");
+        return Err(OpenError::Foreign(format!("{why}; {MOVE_BY_BACKUP}")));
     }
     let found = owner(head, MAGIC).ok_or_else(|| damaged("its header is damaged"))?;
     check_disk(name, found, disk_id.unwrap_or(found))

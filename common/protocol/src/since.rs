@@ -1,7 +1,7 @@
 //! Fields that older versions of the protocol lack.
 //!
 //! Each version of the protocol works with the one before, so that a cluster can be upgraded machine by machine. Both
-//! ends of a connection use the older of their two versions. A field that version 24 added is marked like this:
+//! ends of a connection use the older of their two versions. A field that version 25 added is marked like this:
 //!
 //! ```
 //! use quorate_protocol::since::Since;
@@ -10,7 +10,7 @@
 //! #[derive(Serialize, Deserialize)]
 //! struct Metrics {
 //!     refused: u64,
-//!     #[serde(with = "Since::<24>")]
+//!     #[serde(with = "Since::<25>")]
 //!     queue: Vec<u64>,
 //! }
 //! ```
@@ -24,18 +24,18 @@ use std::cell::Cell;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// This program's version of the protocol. It rises by one with each release that changes a message.
-pub const PROTOCOL_VERSION: u16 = 23;
+pub const PROTOCOL_VERSION: u16 = 24;
 
-/// The oldest version that this program also speaks: that of the previous release, unless that is a release 1.x.
-pub const PROTOCOL_VERSION_MIN: u16 = 23;
+/// The oldest version that this program also speaks: that of the previous release, unless that [is too old](is_too_old).
+pub const PROTOCOL_VERSION_MIN: u16 = 24;
 
 /// The protocol version used to encode a server's state and an observer's saved view of its cluster. The previous release
 /// must know this version, because the operator may roll back until the upgrade is finished.
 pub const PROTOCOL_VERSION_OF_FILES: u16 = PROTOCOL_VERSION_MIN;
 
-/// The remedy for a peer or a data directory of release 1.x.
-pub const MOVE_FROM_1X: &str = "to move the data, run `quorate backup FILE` with release 1.x, start this \
-    release in new directories, and run `quorate recover --from FILE`: see docs/guides/upgrades.md";
+/// The remedy for a peer or a data directory that is too old.
+pub const MOVE_BY_BACKUP: &str = "to move the data, run `quorate backup FILE` with the old release, start \
+    this release in new directories, and run `quorate recover --from FILE`: see docs/guides/upgrades.md";
 
 /// Whether this program supports a protocol version.
 #[must_use]
@@ -43,10 +43,10 @@ pub fn supports(version: u16) -> bool {
     (PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&version)
 }
 
-/// Whether release 1.0 or 1.1 had this protocol version.
+/// Whether a release before 2.0.0-rc.2 had this protocol version. Only the backups of those releases can be used.
 #[must_use]
-pub fn is_of_1x(version: u32) -> bool {
-    matches!(version, 21 | 22)
+pub fn is_too_old(version: u32) -> bool {
+    matches!(version, 21..=23)
 }
 
 thread_local! {

@@ -20,10 +20,10 @@ use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::shard_recovery::Claim;
 use quorate_protocol::rpc::source::News;
-use quorate_protocol::since::{MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_protocol::since::{MOVE_BY_BACKUP, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
 
-use super::identity::{is_of_1x, parse, print};
+use super::identity::{is_too_old, parse, print};
 
 /// The reason why a data directory cannot be used. Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
@@ -31,9 +31,9 @@ pub enum DirectoryError {
     /// The directory, or a file in it, cannot be used.
     #[error(transparent)]
     Dir(#[from] DirError),
-    /// Release 1.x wrote the directory.
-    #[error("{dir} belongs to Quorate 1.x, and this release cannot use it; {MOVE_FROM_1X}")]
-    Release1x { dir: PathBuf },
+    /// A release before 2.0.0-rc.2 wrote the directory.
+    #[error("{dir} belongs to an old release of Quorate, and this one cannot use it; {MOVE_BY_BACKUP}")]
+    TooOld { dir: PathBuf },
     /// The identity file cannot be read.
     #[error(
         "cannot use {file}: {why}. If the file is damaged, and only then, start the node with an \
@@ -183,11 +183,11 @@ impl DataDirectory {
     }
 }
 
-/// Fails if release 1.x wrote this directory, for a node, an observer or a machine. Changes nothing.
+/// Fails if a release before 2.0.0-rc.2 wrote this directory, for a node, an observer or a machine. Changes nothing.
 pub fn check_release(dir: &Path) -> Result<(), DirectoryError> {
     let files = [dir.join(NODE.file), dir.join(OBSERVER.file), dir.join("node").join(NODE.file)];
-    match files.iter().flat_map(fs::read_to_string).any(|text| is_of_1x(&text)) {
-        true => Err(DirectoryError::Release1x { dir: dir.to_owned() }),
+    match files.iter().flat_map(fs::read_to_string).any(|text| is_too_old(&text)) {
+        true => Err(DirectoryError::TooOld { dir: dir.to_owned() }),
         false => Ok(()),
     }
 }

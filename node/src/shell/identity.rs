@@ -1,7 +1,7 @@
 //! The text of a node's identity file, `DIR/node`.
 //!
 //! ```text
-//! quorate-node-4 DISK_ID CLUSTER NODE CRC32C     all but NODE in hexadecimal; "- -" before it registers
+//! quorate-node-5 DISK_ID CLUSTER NODE CRC32C     all but NODE in hexadecimal; "- -" before it registers
 //! ```
 //!
 //! Public only for `testing/fuzz/`.
@@ -9,11 +9,11 @@
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 
 /// The format of the directory. Any other is refused.
-const FORMAT: &str = "quorate-node-4";
+const FORMAT: &str = "quorate-node-5";
 
-/// Returns whether release 1.x wrote this text.
-pub(super) fn is_of_1x(text: &str) -> bool {
-    text.starts_with("quorate-node-3 ")
+/// Returns whether a release before 2.0.0-rc.2 wrote this text.
+pub(super) fn is_too_old(text: &str) -> bool {
+    matches!(text.split(' ').next(), Some("quorate-node-3" | "quorate-node-4"))
 }
 
 /// Returns the text of the file. A node has a cluster id and a node id once it has registered.
@@ -83,14 +83,14 @@ mod tests {
         assert_eq!(parse(&good), Ok((disk_id, identity)));
         let line = good.trim_end().rsplit_once(' ').unwrap().0;
         assert_eq!(checked(line), good);
-        let [of_ten, of_name, plus] = [("node-4 ", "node-40 "), (" 3", " n3"), (" 3", " +3")]
+        let [of_ten, of_name, plus] = [("node-5 ", "node-50 "), (" 3", " n3"), (" 3", " +3")]
             .map(|(a, b)| line.replace(a, b));
         let upper = line.replace("9 3", "F 3");
         for other in [of_ten, of_name, plus, upper, format!("{line} 4")] {
             assert_ne!(other, line);
             assert!(parse(&checked(&other)).is_err(), "{other}");
         }
-        for other in ["", "\n", " ", "quorate-node-4"] {
+        for other in ["", "\n", " ", "quorate-node-5"] {
             assert!(parse(other).is_err(), "{other:?}");
         }
     }

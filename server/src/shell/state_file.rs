@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use quorate_disk::{DirError, DirectoryOwner};
 use quorate_protocol::exact;
 use quorate_protocol::since::{
-    MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, is_of_1x, with_protocol_version,
+    MOVE_BY_BACKUP, PROTOCOL_VERSION_OF_FILES, is_too_old, with_protocol_version,
 };
 
 use crate::member::record::Record;
@@ -51,9 +51,9 @@ pub enum StateFileError {
         /// A description of the corruption.
         why: String,
     },
-    /// Release 1.x wrote the state file.
-    #[error("{} belongs to Quorate 1.x, and this release cannot use it; {MOVE_FROM_1X}", .file.display())]
-    Release1x {
+    /// A release before 2.0.0-rc.2 wrote the state file.
+    #[error("{} belongs to an old release of Quorate, and this one cannot use it; {MOVE_BY_BACKUP}", .file.display())]
+    TooOld {
         /// The file.
         file: PathBuf,
     },
@@ -166,8 +166,8 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
     let version = number(0);
     let length = number(1);
     let expected = number(2);
-    if is_of_1x(version) && checksum(version, body) == expected {
-        return Err(StateFileError::Release1x { file: path.to_owned() });
+    if is_too_old(version) && checksum(version, body) == expected {
+        return Err(StateFileError::TooOld { file: path.to_owned() });
     }
     if version != u32::from(PROTOCOL_VERSION_OF_FILES) {
         return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });

@@ -45,7 +45,7 @@ fn replace(to: &Path, from: &Path) {
 fn next_identity_format(dir: &Path, _: &Path) {
     let text = fs::read_to_string(dir.join("node")).unwrap();
     let (line, _) = text.trim_end().rsplit_once(' ').unwrap();
-    let line = line.replacen("quorate-node-4", "quorate-node-5", 1);
+    let line = line.replacen("quorate-node-5", "quorate-node-6", 1);
     let checksum = crc32c::crc32c(line.as_bytes());
     fs::write(dir.join("node"), format!("{line} {checksum:08x}\n")).unwrap();
 }
@@ -72,7 +72,7 @@ struct Case {
 }
 
 const CASES: [Case; 5] = [
-    Case { damage: next_identity_format, says: &["quorate-node-5", "empty directory"] },
+    Case { damage: next_identity_format, says: &["quorate-node-6", "empty directory"] },
     Case { damage: next_log_format, says: &["log format 5", "run the release"] },
     Case {
         damage: |dir, other| replace(&dir.join("log"), &other.join("log")),

@@ -398,7 +398,7 @@ fn all_machines_are_lost_and_a_backup_is_left() {
 #[test]
 fn a_backup_of_1_1_replaces_a_running_cluster() {
     let scene = Scene::started(3);
-    let archive = root().join("testing/system/program/frozen/1.x/1.1.0.tar.gz");
+    let archive = root().join("testing/system/program/frozen/older/1.1.0.tar.gz");
     succeeds(Command::new("tar").arg("-xzf").arg(archive).current_dir(scene.fleet.dir()));
     let cluster = scene.status()["cluster"].as_str().unwrap().to_owned();
     let files = scene.files();

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_harness::{quorate, stderr, succeeds};
 
-const ARCHIVE: &str = "program/frozen/1.x/1.0.0.tar.gz";
+const ARCHIVE: &str = "program/frozen/older/1.0.0.tar.gz";
 
 #[test]
 fn a_ledger_of_1_0_is_refused_with_the_way_to_migrate() {

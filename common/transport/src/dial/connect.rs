@@ -534,7 +534,7 @@ mod tests {
 
         let cases = [
             (with(|hello| hello.version = 99, Status::OtherVersion), "run the same release"),
-            (with(|hello| hello.version = 22, Status::OtherVersion), "with release 1.x"),
+            (with(|hello| hello.version = 22, Status::OtherVersion), "with the old release"),
             (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
             (with(|_| (), Status::NotServed), "use the address of a node"),
             (with(|_| (), Status::Busy), "try again"),

@@ -33,7 +33,7 @@ use crate::service::Service;
 use quorate_protocol::access::{NAME_BYTES_MAX, Name};
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::record::Key;
-use quorate_protocol::since::{MOVE_FROM_1X, PROTOCOL_VERSION, is_of_1x, supports};
+use quorate_protocol::since::{MOVE_BY_BACKUP, PROTOCOL_VERSION, is_too_old, supports};
 
 /// The length of a hello.
 pub const HELLO_BYTES: usize = 48;
@@ -338,8 +338,8 @@ impl HelloPolicy {
 
 /// Describes a peer whose protocol version is not supported, as the rest of a sentence that starts with the peer.
 pub(crate) fn version_mismatch(ours: u16, theirs: u16) -> String {
-    match is_of_1x(theirs.into()) {
-        true => format!("runs Quorate 1.x, which does not work with this release; {MOVE_FROM_1X}"),
+    match is_too_old(theirs.into()) {
+        true => format!("runs an old release of Quorate, which does not work with this one; {MOVE_BY_BACKUP}"),
         false => format!(
             "speaks protocol version {theirs}, but this program speaks version {ours}; run the same \
              release on both ends"

@@ -1,4 +1,4 @@
-//! Tests that this program can use its own files, and those of earlier releases since 2.0.0. Each archive `RELEASE.tar.gz`
+//! Tests that this program can use its own files, and those of earlier releases since 2.0.0-rc.2. Each archive `RELEASE.tar.gz`
 //! contains the files that a release produced by running [`write`]: two shards, an observer, a spool, a backup and a
 //! trace. The nodes' directories cover the log format. The observer's directory covers the checkpoint format, which nodes
 //! also use.
@@ -206,7 +206,7 @@ fn the_files_of_every_release_are_still_used() {
     write(ours.path());
     fs::remove_file(ours.path().join("log")).unwrap();
     let version = env!("CARGO_PKG_VERSION");
-    let is_release = !version.contains('-');
+    let is_release = !version.ends_with(".dev");
     let archive = frozen_dir().join(format!("{version}.tar.gz"));
     if is_release && is_to_freeze(&archive) {
         tar(ours.path(), &["--create", "--gzip", "--sparse", "--numeric-owner", "."], &archive);

@@ -2,13 +2,13 @@
 //!
 //! * [`definitions`]: the source text of everything that is sent or stored, for each version of the protocol.
 //! * [`directories`]: the files that each release has written, which this program must still use.
-//! * [`from_1x`]: the files of releases 1.0 and 1.1, of which this program uses only the backups.
+//! * [`older`]: the files of the releases before 2.0.0-rc.2, of which this program uses only the backups.
 //!
 //! `QUORATE_FREEZE=1` writes the frozen files of this version if they are missing. It never changes an existing file.
 
 mod definitions;
 mod directories;
-mod from_1x;
+mod older;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

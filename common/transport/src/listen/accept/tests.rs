@@ -75,7 +75,7 @@ async fn each_hello_gets_the_right_status() {
     unknown[10] = 99;
     let cases = [
         (of_version(1), "speaks protocol version 1", 1),
-        (of_version(22), "`quorate backup FILE` with release 1.x", 1),
+        (of_version(22), "`quorate backup FILE` with the old release", 1),
         (from(Service::Kv, 2).encode(Status::Welcome), "another cluster", 2),
         (from(Service::Registry, 1).encode(Status::Welcome), "does not provide", 3),
         (unknown, "does not provide", 3),

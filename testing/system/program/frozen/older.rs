@@ -1,6 +1,6 @@
-//! The way from releases 1.0 and 1.1 is a backup. Their data directories and their processes are refused.
+//! The way from the releases before 2.0.0-rc.2 is a backup. Their data directories and their processes are refused.
 //!
-//! The archives in `1.x/` were written by those releases. That of 1.0.0 also has a ledger, which the ledger's tests use.
+//! The archives in `older/` were written by those releases. That of 1.0.0 also has a ledger, which the ledger's tests use.
 
 use std::ffi::OsString;
 use std::fs;
@@ -15,14 +15,14 @@ use quorate_transport::wire::hello::HELLO_BYTES;
 use super::{KEYS, check_backup, check_limits, frozen_dir, unpack};
 
 /// The words with which every refusal names the way out.
-const WAY_OUT: &[&str] = &["Quorate 1.x", "`quorate backup FILE`", "`quorate recover --from FILE`"];
+const WAY_OUT: &[&str] = &["an old release", "`quorate backup FILE`", "`quorate recover --from FILE`"];
 
 fn words(line: &str) -> Vec<OsString> {
     line.split(' ').map(Into::into).collect()
 }
 
 fn files_of(release: &str) -> tempfile::TempDir {
-    unpack(&frozen_dir().join(format!("1.x/{release}.tar.gz")))
+    unpack(&frozen_dir().join(format!("older/{release}.tar.gz")))
 }
 
 #[test]
@@ -32,15 +32,17 @@ fn a_backup_of_1_0_is_restored() {
 }
 
 #[test]
-fn a_backup_of_1_1_is_restored() {
-    let cluster = check_backup(files_of("1.1.0").path(), KEYS);
-    check_limits(|words| run_ok(cluster.dir(), words));
+fn the_backups_of_1_1_and_of_rc_1_are_restored() {
+    for release in ["1.1.0", "2.0.0-rc.1"] {
+        let cluster = check_backup(files_of(release).path(), KEYS);
+        check_limits(|words| run_ok(cluster.dir(), words));
+    }
 }
 
 #[tokio::test]
-async fn a_data_directory_of_1_x_is_refused_and_left_alone() {
+async fn an_old_data_directory_is_refused_and_left_alone() {
     let [own, other] = [free_address(), free_address()];
-    for release in ["1.0.0", "1.1.0"] {
+    for release in ["1.0.0", "1.1.0", "2.0.0-rc.1"] {
         let files = files_of(release);
         let dir = files.path().display();
         for (line, code) in [
@@ -57,7 +59,7 @@ async fn a_data_directory_of_1_x_is_refused_and_left_alone() {
 }
 
 #[tokio::test]
-async fn a_machine_of_1_x_without_its_registry_and_a_local_cluster_are_left_alone_too() {
+async fn an_old_machine_without_its_registry_and_a_local_cluster_are_left_alone_too() {
     let files = files_of("1.1.0");
     let [machine, local] = ["first", "local"].map(|name| files.path().join(name));
     fs::remove_dir_all(machine.join("server")).unwrap();
@@ -74,8 +76,8 @@ async fn a_machine_of_1_x_without_its_registry_and_a_local_cluster_are_left_alon
     }
 }
 
-/// Listens like a machine of 1.x, which answers an unknown protocol version with its own and with the status 1.
-fn machine_of_1_x(protocol: u16) -> String {
+/// Listens like a machine of an old release, which answers an unknown protocol version with its own and with the status 1.
+fn old_machine(protocol: u16) -> String {
     let address = free_address();
     let port = TcpListener::bind(&address).unwrap();
     std::thread::spawn(move || {
@@ -92,30 +94,30 @@ fn machine_of_1_x(protocol: u16) -> String {
 }
 
 #[tokio::test]
-async fn a_client_refuses_a_machine_of_1_x() {
-    for protocol in [21, 22] {
-        let line = format!("read k --server {}", machine_of_1_x(protocol));
+async fn a_client_refuses_an_old_machine() {
+    for protocol in [21, 22, 23] {
+        let line = format!("read k --server {}", old_machine(protocol));
         assert_exit(&exit_of(words(&line)).await, 5, WAY_OUT);
     }
 }
 
 #[tokio::test]
-async fn a_new_machine_refuses_to_join_machines_of_1_x() {
+async fn a_new_machine_refuses_to_join_old_machines() {
     let dir = tempfile::tempdir().unwrap();
     let own = free_address();
-    let all = [own.clone(), machine_of_1_x(22), machine_of_1_x(22)].join(",");
+    let all = [own.clone(), old_machine(22), old_machine(22)].join(",");
     let line = format!("serve --listen {own} --cluster {all} --data {}", dir.path().display());
     assert_exit(&exit_of(words(&line)).await, 2, WAY_OUT);
 }
 
 #[test]
-fn one_machine_of_1_x_does_not_keep_an_empty_machine_from_joining() {
+fn one_old_machine_does_not_keep_an_empty_machine_from_joining() {
     let mut fleet = Fleet::founded(3);
-    fleet.addresses.push(machine_of_1_x(22));
+    fleet.addresses.push(old_machine(22));
     fleet.kill(2);
     fleet.wipe(2);
     fleet.start(2, 4, &[]);
-    wait_until("it warns", || fleet.log(2).contains("runs Quorate 1.x"));
+    wait_until("it warns", || fleet.log(2).contains("runs an old release"));
     fleet.addresses.pop();
     wait_until("the machine has a node again", || {
         assert!(!fleet.has_ended(2), "{}", fleet.log(2));
