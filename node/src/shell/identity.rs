@@ -11,9 +11,11 @@ use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 /// The format of the directory. Any other is refused.
 const FORMAT: &str = "quorate-node-5";
 
-/// Returns whether a release before 2.0.0-rc.2 wrote this text.
+/// Returns whether a release before 2.0.0-rc.2 wrote this text. One flipped bit can give a newer text the same start.
 pub(super) fn is_too_old(text: &str) -> bool {
-    matches!(text.split(' ').next(), Some("quorate-node-3" | "quorate-node-4"))
+    let (line, checksum) = text.trim_end().rsplit_once(' ').unwrap_or_default();
+    matches!(line.split(' ').next(), Some("quorate-node-3" | "quorate-node-4"))
+        && checksum == format!("{:08x}", crc32c::crc32c(line.as_bytes()))
 }
 
 /// Returns the text of the file. A node has a cluster id and a node id once it has registered.

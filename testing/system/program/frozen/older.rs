@@ -15,7 +15,8 @@ use quorate_transport::wire::hello::HELLO_BYTES;
 use super::{KEYS, check_backup, check_limits, frozen_dir, unpack};
 
 /// The words with which every refusal names the way out.
-const WAY_OUT: &[&str] = &["an old release", "`quorate backup FILE`", "`quorate recover --from FILE`"];
+const WAY_OUT: &[&str] =
+    &["an old release", "`quorate backup FILE`", "`quorate recover --from FILE`"];
 
 fn words(line: &str) -> Vec<OsString> {
     line.split(' ').map(Into::into).collect()
