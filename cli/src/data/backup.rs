@@ -12,7 +12,7 @@ use quorate_cli_io::args::Format;
 use quorate_cli_io::data::backup_file::{BackupFile, open};
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{Terminal, json_line, print_data, print_message, progress};
-use quorate_client::router::command::{Get, Range};
+use quorate_client::router::command::{CommandError, Get, Range};
 use quorate_client::router::{Level, Listing, ReadOptions, Router};
 use quorate_client::{Error, Key};
 use quorate_mqtt::core::records::{ParsedKey, SessionPart, head_key};
@@ -57,28 +57,24 @@ pub(crate) async fn backup(
     let discard = |_: &Failure| drop(fs::remove_file(&file));
     verify(&file, format).inspect_err(discard)?;
     let older = older_backups(&directory, &file).map_err(Failure::cannot("list the backups"))?;
-    let newest = position_of(&file);
-    let older: Vec<_> = older.into_iter().rev().map(|path| (position_of(&path), path)).collect();
-    let previous =
-        older.iter().find_map(|(position, path)| Some((position.as_ref()?.0, path.as_path())));
-    if let Some((previous, (new, lineage))) = previous.zip(newest.as_ref()) {
-        check_continues(previous, (*new, &file), lineage).inspect_err(discard)?;
+    let newest = Saved::read(&file);
+    let older: Vec<_> = older.into_iter().rev().map(|path| (Saved::read(&path), path)).collect();
+    if let Some((previous, newest)) = older.iter().find_map(|it| it.0.as_ref()).zip(newest.as_ref())
+    {
+        check_continues(previous, newest).inspect_err(discard)?;
     }
     let mut seen = BTreeSet::new();
-    for (number, (position, file)) in older.iter().enumerate() {
+    for (number, (saved, file)) in older.iter().enumerate() {
         // The last backup of a history stays, unless the newest backup contains that history.
-        let is_needed =
-            position.as_ref().zip(newest.as_ref()).is_some_and(|((old, _), (new, lineage))| {
-                let is_lacking = matches!(
-                    lineage.classify(new.cluster, *old),
-                    Kinship::LostAfter(_) | Kinship::Unrelated
-                );
-                seen.insert(old.cluster) && is_lacking
-            });
+        let mut is_needed = false;
+        for old in saved.iter().flat_map(|it| &it.positions) {
+            is_needed |=
+                seen.insert(old.cluster) && newest.as_ref().is_some_and(|it| it.may_lack(*old));
+        }
         match (number + 1 < usize::from(keep), is_needed) {
             (true, _) => {}
             (false, true) => print_message(&format!(
-                "kept {}, because it has writes that this cluster lacks",
+                "kept {}, because it may have writes that this cluster lacks",
                 file.display()
             )),
             (false, false) => {
@@ -91,25 +87,32 @@ pub(crate) async fn backup(
 }
 
 /// Fails unless the cluster of the new backup is that of the previous one, without a rollback, or its successor.
-fn check_continues(
-    (old, old_path): (SavedPosition, &Path),
-    (new, new_path): (SavedPosition, &Path),
-    lineage: &Lineage,
-) -> Result<(), Failure> {
+fn check_continues(old: &Saved, new: &Saved) -> Result<(), Failure> {
+    let (old_first, new_first) = (old.positions[0], new.positions[0]);
     // A backup of release 1.x names no cluster.
-    let is_unnamed = old.cluster == ClusterId::default() && old.revision <= new.revision;
-    let why = match lineage.classify(new.cluster, old) {
-        Kinship::Unrelated if !is_unnamed => "is of another cluster",
-        Kinship::Same
-            if new.revision < old.revision || contradicts(old_path, new_path) == Some(true) =>
-        {
-            "has writes that the cluster has lost, so its disks were probably rolled back"
-        }
-        _ => return Ok(()),
+    let is_unnamed =
+        old_first.cluster == ClusterId::default() && old_first.revision <= new_first.revision;
+    let has_fallen = |old: &SavedPosition| {
+        new.positions.iter().any(|new| new.cluster == old.cluster && new.revision < old.revision)
+    };
+    let kinship = new.lineage.classify(new_first.cluster, old_first);
+    // The first shard may have been replaced.
+    let shares_a_shard =
+        old.positions.iter().any(|old| new.positions.iter().any(|new| new.cluster == old.cluster));
+    let why = if kinship == Kinship::Unrelated && !is_unnamed && !shares_a_shard {
+        "is of another cluster"
+    } else if old.positions.iter().any(has_fallen)
+        || (old.positions.iter().all(|it| !new.may_lack(*it))
+            && kinship == Kinship::Same
+            && contradicts(&old.path, &new.path) == Some(true))
+    {
+        "has writes that the cluster has lost, so its disks were probably rolled back"
+    } else {
+        return Ok(());
     };
     Err(Failure::refused(format!(
         "the new backup was discarded, and no backup was deleted: {} {why}",
-        old_path.display()
+        old.path.display()
     ))
     .hint(
         "if data is missing, see docs/runbooks/recover.md. To accept the cluster as it is, move the old backups to \
@@ -124,8 +127,10 @@ fn contradicts(old: &Path, new: &Path) -> Option<bool> {
     let (mut old, mut new) = (open(old)?, open(new)?);
     let mut known = old.next_key().ok()?;
     while let Some(SavedKey { item, lease_ttl }) = new.next_key().ok()? {
-        let (AsOf::Revision(revision), AsOf::Revision(_)) = (old.as_of(), new.as_of()) else {
-            return None;
+        let mut parts = old.provenance().parts.iter();
+        let revision = match old.as_of() {
+            AsOf::Revision(revision) => revision,
+            AsOf::Shards(_) => parts.find(|(range, _)| range.contains(&item.key))?.1,
         };
         // A backup may leave out a key with a lease.
         if item.key.is_system() || item.modified > revision || lease_ttl.is_some() {
@@ -145,16 +150,45 @@ fn contradicts(old: &Path, new: &Path) -> Option<bool> {
     Some(false)
 }
 
-/// Returns the position of a backup, or that of its first shard. Returns `None` if the file cannot be read.
-fn position_of(path: &Path) -> Option<(SavedPosition, Lineage)> {
-    let mut reader = BackupReader::new(io::BufReader::new(fs::File::open(path).ok()?));
-    reader.next_key().ok()?;
-    let revision = match reader.as_of() {
-        AsOf::Revision(revision) => revision,
-        AsOf::Shards(revisions) => *revisions.get(&ShardId::FIRST)?,
-    };
-    let Provenance { cluster, lineage, .. } = reader.provenance().clone();
-    Some((SavedPosition { cluster, revision, ..SavedPosition::default() }, lineage))
+/// The histories that a backup file has captured.
+struct Saved {
+    path: PathBuf,
+    /// The position of the cluster or of the first shard, and then those of the other shards.
+    positions: Vec<SavedPosition>,
+    /// The lineage of the first position's cluster.
+    lineage: Lineage,
+}
+
+impl Saved {
+    /// Returns `None` if the file cannot be read.
+    fn read(path: &Path) -> Option<Self> {
+        let mut reader = BackupReader::new(io::BufReader::new(fs::File::open(path).ok()?));
+        reader.next_key().ok()?;
+        let Provenance { cluster, lineage, shards, .. } = reader.provenance().clone();
+        let revision_of = |shard| match reader.as_of() {
+            AsOf::Shards(revisions) => revisions.get(&shard).copied(),
+            // One shard has all keys.
+            AsOf::Revision(revision) => {
+                (shard != ShardId::FIRST || shards.is_empty()).then_some(revision)
+            }
+        };
+        let position = |(shard, cluster)| SavedPosition {
+            cluster,
+            revision: revision_of(shard).unwrap_or_default(),
+            ..SavedPosition::default()
+        };
+        let all = [(ShardId::FIRST, cluster)].into_iter().chain(shards.clone());
+        Some(Self { path: path.to_owned(), positions: all.map(position).collect(), lineage })
+    }
+
+    fn may_lack(&self, old: SavedPosition) -> bool {
+        self.positions.iter().all(|own| {
+            matches!(
+                self.lineage.classify(own.cluster, old),
+                Kinship::LostAfter(_) | Kinship::Unrelated
+            )
+        })
+    }
 }
 
 /// Returns the backups other than `newest`, oldest first. Also deletes partial files left by killed runs.
@@ -193,6 +227,9 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
         backup = backup.plain();
     }
     let unread = |error: Error| match consistency.level {
+        _ if matches!(error, Error::Failed(CommandError::Moved(_))) => {
+            Failure::from(error).hint("--via reads one shard; leave it out, or add --prefix")
+        }
         _ if client.is_sharded() && !partial && !is_plain && at.is_none() => Failure::from(error)
             .hint_if(
                 Code::Unavailable,

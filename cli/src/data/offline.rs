@@ -75,6 +75,7 @@ async fn backup(source: &str, args: &Backup, is_plain: bool) -> Result<(), Failu
             cluster: summary.end.cluster,
             lineage: settings.iter().map(|it| it.lineage.clone()).next().unwrap_or_default(),
             time: summary.last_write.unwrap_or_default(),
+            ..Provenance::default()
         };
         writer.begin(
             &as_of,

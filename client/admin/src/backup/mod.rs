@@ -11,7 +11,7 @@
 //! A backup has every key in its `ranges`, so only there does a missing key mean that the cluster had none.
 //!
 //! A backup of several shards is a consistent snapshot across all of them. Its first line has
-//! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
+//! `"revisions":{"1":R,"2":R}` instead of `revision`, and `source` names the cluster of each shard and the revision of each range. A *partial* backup was taken while some shards were unavailable.
 //! Its first line lists their ranges in the field `unavailable`.
 //!
 //! A key with headers has the field `headers_base64`. A key with a TTL has `ttl_ms`. A key with a lease has `lease`
@@ -169,6 +169,10 @@ pub struct Provenance {
     /// Zero in a backup of release 1.x.
     pub cluster: ClusterId,
     pub lineage: Lineage,
+    /// The clusters of the other shards.
+    pub shards: BTreeMap<ShardId, ClusterId>,
+    /// With shards, the revision at which each range was read.
+    pub parts: Vec<(Range, Revision)>,
     pub time: Timestamp,
 }
 
@@ -321,9 +325,16 @@ impl Backup {
         };
         let lineage = settings.lineage.clone();
         self.settings = Some(settings);
+        let cluster_of = |shard: &Router| shard.connection().links().cluster();
+        let others = self.revisions.keys().filter(|id| **id != ShardId::FIRST);
+        let shards = others.map(|id| Ok((*id, cluster_of(&self.client.shard(*id)?))));
+        let cut = self.listing.cut();
+        let parts = cut.iter().flat_map(|cut| &cut.0);
         Ok(Provenance {
-            cluster: first.connection().links().cluster(),
+            cluster: cluster_of(&first),
             lineage,
+            parts: parts.map(|(range, _, at)| (range.clone(), *at)).collect(),
+            shards: shards.collect::<Result<_, Error>>()?,
             time: Timestamp(now_ms()),
         })
     }

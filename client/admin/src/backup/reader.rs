@@ -5,7 +5,7 @@ use std::io::{self, BufRead};
 use quorate_protocol::access::{DEVICE_ROLE, Name, SystemKey, User, encode};
 use quorate_protocol::command::{CursorName, Item, Range};
 use quorate_protocol::exact;
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::lineage::{Lineage, Predecessor};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
@@ -243,7 +243,20 @@ fn provenance_of(source: &Json) -> Option<Provenance> {
         });
     }
     let cluster = source["cluster"].as_str()?.parse().ok()?;
-    Some(Provenance { cluster, lineage, time: Timestamp(source["time_ms"].as_u64()?) })
+    let shards = source["shards"].as_object().into_iter().flatten();
+    let shards =
+        shards.map(|(id, it)| Some((ShardId(id.parse().ok()?), it.as_str()?.parse().ok()?)));
+    let shards = shards.collect::<Option<_>>()?;
+    let parts = source["parts"].as_array().into_iter().flatten();
+    let parts = parts.map(|it| Some((take_range(&it[0])?, Revision(it[1].as_u64()?))));
+    let parts = parts.collect::<Option<_>>()?;
+    Some(Provenance {
+        cluster,
+        lineage,
+        shards,
+        parts,
+        time: Timestamp(source["time_ms"].as_u64()?),
+    })
 }
 
 fn settings_of(fields: &Json) -> Option<Settings> {

@@ -44,16 +44,20 @@ struct FirstLine<'a> {
     as_of: Json,
     /// These names sort after `quorate_backup`, with which a backup must start.
     ranges: Vec<RangeFields<'a>>,
-    source: SourceJson,
+    source: SourceJson<'a>,
     #[serde(rename = "unavailable", skip_serializing_if = "Vec::is_empty")]
     missing: Vec<RangeFields<'a>>,
 }
 
 #[derive(Serialize)]
-struct SourceJson {
+struct SourceJson<'a> {
     cluster: String,
     /// Each with the revision up to which the cluster contains it.
     predecessors: Vec<(String, u64)>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    shards: BTreeMap<u32, String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<(RangeFields<'a>, u64)>,
     time_ms: u64,
 }
 
@@ -89,6 +93,12 @@ impl BackupWriter {
         let source = SourceJson {
             cluster: provenance.cluster.to_string(),
             predecessors: predecessors.map(|it| (it.cluster.to_string(), it.revision.0)).collect(),
+            shards: provenance.shards.iter().map(|(id, it)| (id.0, it.to_string())).collect(),
+            parts: provenance
+                .parts
+                .iter()
+                .map(|(range, at)| (RangeFields::of(range), at.0))
+                .collect(),
             time_ms: provenance.time.0,
         };
         self.line(&to_json(FirstLine {
