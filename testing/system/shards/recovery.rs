@@ -438,6 +438,73 @@ fn a_removed_machine_is_revoked_in_every_shard() {
 }
 
 #[test]
+fn a_resumed_shard_gets_back_the_revocations_that_it_has_lost() {
+    let mut cluster = Cluster::apart_with_tls(2, &["root"]);
+    cluster.join(2);
+    cluster.move_prefix("2/", 2);
+    let old = cluster.certificates("extra").unwrap();
+    quorate_harness::run_ok(old.ancestors().nth(2).unwrap(), &["certs", "issue", "extra"]);
+    restart_after(&mut cluster, 2, "cp -a data-0/node before-revocation");
+    cluster.wait_whole(2);
+    ok(&cluster, &format!("certs revoke {}", old.display()));
+    restart_after(&mut cluster, 2, "rm -r data-0/* && mv before-revocation data-0/node");
+    recover(&cluster, 2);
+    ok(&cluster, "shard resume 2 --yes");
+    assert!(!ok(&cluster, "status").contains("accepts certificate"));
+    wait_until("the shard refuses it", || {
+        stderr(&run_at(&cluster, 2, &format!("read 2/k --tls {}", old.display())))
+            .contains("revoked")
+    });
+}
+
+#[test]
+fn the_last_backup_of_a_lost_shard_is_not_rotated_away() {
+    let mut cluster = start(2, 0);
+    let backups = cluster.dir().join("backups");
+    std::fs::create_dir(&backups).unwrap();
+    ok(&cluster, "backup backups/quorate-20200101T000000Z.jsonl");
+    expect(&run(&cluster, "backup backups --keep 1"), 0, "deleted backups/quorate-20200101");
+    let last = std::fs::read_dir(&backups).unwrap().next().unwrap().unwrap().path();
+    std::fs::rename(last, backups.join("quorate-20200102T000000Z.jsonl")).unwrap();
+    lose_state(&mut cluster, 2);
+    ok(&cluster, "shard resume 2 --yes");
+    expect(&run(&cluster, "backup backups --keep 1"), 0, "kept backups/quorate-20200102");
+}
+
+#[test]
+fn a_backup_of_a_rolled_back_shard_replaces_no_good_one() {
+    let mut cluster = start(2, 0);
+    std::fs::create_dir(cluster.dir().join("backups")).unwrap();
+    // The other shard's revision must not be the bound.
+    let write = |cluster: &Cluster, keys: std::ops::Range<u32>| {
+        keys.for_each(|it| drop(ok(cluster, &format!("write 2/{it} v"))))
+    };
+    write(&cluster, 0..10);
+    restart_after(&mut cluster, 2, "cp -a data-0 earlier");
+    write(&cluster, 10..15);
+    ok(&cluster, "backup backups/quorate-20200101T000000Z.jsonl");
+    restart_after(&mut cluster, 2, "rm -r data-0 && mv earlier data-0");
+    write(&cluster, 20..30);
+    expect(&run(&cluster, "backup backups --keep 1"), 3, "rolled back");
+}
+
+#[test]
+fn a_plan_does_not_claim_to_undo_the_users_of_a_shard() {
+    let mut cluster = Cluster::apart_with_tls(2, &["root"]);
+    ok(&cluster, "user add root --certificate");
+    cluster.join(2);
+    restart_after(&mut cluster, 1, "cp -a data-0 earlier");
+    cluster.wait_whole(1);
+    ok(&cluster, "user add eve --certificate");
+    let earlier = cluster.fleet(1).dir().join("earlier");
+    let recover = format!("recover --dry-run --from {}", earlier.display());
+    let refusal = stderr(&run_at(&cluster, 1, &recover));
+    let id = refusal.split_whitespace().last().unwrap();
+    let plan = run_at(&cluster, 1, &format!("{recover} --force {id}"));
+    assert!(stdout(&plan).contains("MAY BE UNDONE: the later changes to user eve"), "{plan:?}");
+}
+
+#[test]
 fn keys_on_their_way_to_a_lost_shard_are_saved() {
     let mut cluster = start(2, 1);
     cluster.join(3);

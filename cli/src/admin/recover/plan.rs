@@ -162,7 +162,15 @@ pub(super) fn describe(
         None => "Start without any keys or users.".to_owned(),
     });
     lines.extend(losses(findings, source, kept.is_some()));
-    lines.extend(undone_access(survey, source, store));
+    if kept.is_some() {
+        lines.extend(undone_access(survey, source, store));
+    } else if findings.machines.iter().any(|it| it.is_called) {
+        lines.push(
+            "DATA MAY BE LEFT: an observer or a shard of the old cluster still calls these machines. Give an observer's \
+             address in --from, or it cannot follow the new cluster. For a shard, see docs/runbooks/shard-lost.md."
+                .to_owned(),
+        );
+    }
     let unread: Vec<_> = store
         .cursors()
         .into_iter()
@@ -254,11 +262,15 @@ fn undone_access(survey: &Survey, kept: &RecoverySource, store: &Store) -> Optio
     let undone: BTreeSet<_> = later.flat_map(|(_, it)| own.differences(it)).collect();
     let more = undone.len().checked_sub(NAMED_MAX + 1).map(|more| format!("{} more", more + 1));
     let named = Vec::from_iter(undone.into_iter().take(NAMED_MAX).chain(more));
-    (!named.is_empty()).then(|| {
-        format!(
-            "UNDONE: the later changes to {}. Revoked certificates stay revoked, but old passwords and permissions work again.",
-            named.join(", ")
-        )
+    let named = (!named.is_empty()).then(|| named.join(", "))?;
+    Some(match store.shard_id() {
+        Some(_) => format!(
+            "MAY BE UNDONE: the later changes to {named}. They stay if another shard still has them. Otherwise old \
+             passwords and permissions work again. Check `quorate user list` after `shard resume`."
+        ),
+        None => format!(
+            "UNDONE: the later changes to {named}. Revoked certificates stay revoked, but old passwords and permissions work again."
+        ),
     })
 }
 

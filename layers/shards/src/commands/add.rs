@@ -13,6 +13,7 @@ use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::settings::Settings;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 use serde::Serialize;
@@ -216,14 +217,25 @@ async fn check_no_trial(cluster: &Router) -> Result<(), Failure> {
     .hint(format!("first restart it with --cluster {address}")))
 }
 
-/// Copies the settings and the revoked certificates to a new shard. A shard trusts every machine that is not on its own
-/// list.
+/// Copies the settings and the revoked certificates to a new shard.
 async fn copy_registry(from: &Shard, to: &Router, timeout: Duration) -> Result<(), Failure> {
+    let settings = copy_revocations(from, to, timeout).await?;
+    Ok(copy_settings(&settings, to).await?)
+}
+
+/// Revokes in `to` every certificate that `from` has revoked, and returns the settings of `from`. A shard trusts every machine that
+/// is not on its own list.
+pub(super) async fn copy_revocations(
+    from: &Shard,
+    to: &Router,
+    timeout: Duration,
+) -> Result<Settings, Failure> {
     let settings = Operator::new(&from.client).settings(timeout).await?;
-    for serial in settings.revoked.iter().copied() {
+    let known = Operator::new(to).settings(timeout).await?.revoked;
+    for serial in settings.revoked.iter().copied().filter(|it| !known.contains(it)) {
         Operator::new(to).admin(AdminCommand::Revoke { serial }, timeout).await?;
     }
-    Ok(copy_settings(&settings, to).await?)
+    Ok(settings)
 }
 
 /// Points all other shards to a cluster that takes the place of the first shard.

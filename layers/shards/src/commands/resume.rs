@@ -11,6 +11,7 @@ use quorate_client::router::command::{Range, ShardCommand};
 use serde::Serialize;
 use serde_json::Value as Json;
 
+use super::add::copy_revocations;
 use super::shards::{POLL_INTERVAL, Shards};
 use super::succeed::admit_successors;
 use super::{ranges, remove, save};
@@ -90,6 +91,10 @@ impl Resume<'_> {
             return Err(keys_have_moved());
         }
         if is_needed {
+            // The shard may have lost revocations together with its writes.
+            for other in statuses.keys().filter(|other| **other != id) {
+                copy_revocations(shards.get(*other)?, &shard.client, self.timeout).await?;
+            }
             for range in unwanted {
                 shard.send(ShardCommand::Discard { range: range.clone() }).await?;
             }
