@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_admin::import::{BATCH_BYTES, BATCH_KEYS};
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::output::{CommandOutput, escaped, print_message};
 use quorate_client::router::command::{
@@ -21,8 +22,11 @@ use super::diff::{Diff, Edit, approve, fits};
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
 
-/// Multi-key changes that follow each other within this time may come from the same command.
+/// Large changes that follow each other within this time may come from the same command.
 const SERIES_GAP_MS: u64 = 2_000;
+
+/// A change is large if it has this part of an import's batch. Shards divide a batch between them.
+const BATCH_PARTS: usize = 8;
 
 /// The old and the current state of a key. `None` means that the key does not exist.
 struct Difference {
@@ -142,18 +146,36 @@ struct LastChange {
     /// The time of the change before this one.
     previous: Option<Timestamp>,
     keys: usize,
+    bytes: usize,
+    deletes: bool,
     /// The first revision of the command that probably made this change. An import spans many revisions.
     series_from: Revision,
 }
 
 impl LastChange {
-    fn after(last: Option<Self>, revision: Revision, time: Timestamp) -> Self {
-        let is_batch = |it: &Self| it.keys > 1 && time.0 <= it.time.0.saturating_add(SERIES_GAP_MS);
+    /// Adds the change of one key, which is now `item`.
+    fn after(last: Option<Self>, revision: Revision, time: Timestamp, item: Option<&Item>) -> Self {
+        let (bytes, deletes) = (item.map_or(0, |it| it.value.len()), item.is_none());
+        let is_batch = |it: &Self| {
+            let is_large = (it.keys * BATCH_PARTS) as u64 >= BATCH_KEYS
+                || it.bytes * BATCH_PARTS >= BATCH_BYTES;
+            is_large && it.deletes == deletes && time.since(it.time).0 <= SERIES_GAP_MS
+        };
         match last {
-            Some(last) if last.revision == revision => Self { keys: last.keys + 1, ..last },
+            Some(last) if last.revision == revision => {
+                Self { keys: last.keys + 1, bytes: last.bytes + bytes, ..last }
+            }
             _ => {
                 let series_from = last.filter(is_batch).map_or(revision, |it| it.series_from);
-                Self { revision, time, previous: last.map(|it| it.time), keys: 1, series_from }
+                Self {
+                    revision,
+                    time,
+                    previous: last.map(|it| it.time),
+                    keys: 1,
+                    bytes,
+                    deletes,
+                    series_from,
+                }
             }
         }
     }
@@ -185,7 +207,7 @@ async fn before_last_change(
     let newest = all.iter().map(|(_, change)| change.time).max();
     let newest = newest.ok_or_else(|| {
         Failure::new(Code::Missing, why()).hint(
-            "the history has only recent changes, and none from before a move to another shard",
+            "the history has only recent changes, and none from before a recovery or a move to another shard",
         )
     })?;
     let mut last = BTreeMap::from_iter(all.iter().copied());
@@ -234,8 +256,10 @@ async fn last_change(part: &ShardListing) -> Result<Option<LastChange>, Error> {
             Ok(None) => return Ok(last),
             Ok(Some(batch)) => {
                 for KeyChange { revision, time, previous: old, item: now, .. } in batch {
-                    if !(Difference { old, now }).is_empty() {
-                        last = Some(LastChange::after(last, revision, time));
+                    let difference = Difference { old, now };
+                    if !difference.is_empty() {
+                        last =
+                            Some(LastChange::after(last, revision, time, difference.now.as_ref()));
                     }
                 }
             }

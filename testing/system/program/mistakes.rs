@@ -189,6 +189,11 @@ fn undo_says_that_it_takes_back_only_the_end_of_an_import() {
     fleet.run_ok(&["import", "lines", "--merge"]);
     let said = stderr(&fleet.run(&["undo", "--prefix", "a/", "--dry-run"]));
     assert!(said.contains("to revert them all, add --to 2\n"), "{said}");
+    for _ in 0..2 {
+        fleet.run_ok(&["txn", "add a/x 1", "add a/y 1"]);
+    }
+    let said = stderr(&fleet.run(&["undo", "--prefix", "a/", "--dry-run"]));
+    assert!(!said.contains("warning"), "small transactions are no series: {said}");
 }
 
 #[test]
