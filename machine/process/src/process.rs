@@ -185,6 +185,11 @@ impl Process {
         prepare()
     }
 
+    /// Runs a short step of the start on this thread.
+    pub fn wait_for<T>(&self, step: impl Future<Output = T>) -> T {
+        self.runtime.as_ref().expect("the role has not run yet").block_on(step)
+    }
+
     /// Runs `work` on this thread until it completes, or until a supervised thread exits. `work` must handle signals
     /// itself.
     pub fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {

@@ -1,11 +1,12 @@
 //! The keeper of a process's data directory: answers the recovery service, and retires the data when a successor has
 //! replaced the process's cluster.
 //!
-//! The keeper reads only files, so it works whatever state the server and the node are in. `home` has the files, and
-//! `findings` reports on them.
+//! The keeper reads only files, so it works whatever state the server and the node are in. `home` has the files,
+//! `findings` reports on them, and `neighbours` checks them against other machines.
 
 mod home;
 mod findings;
+mod neighbours;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -154,6 +155,7 @@ impl Keeper {
             restart: Notify::new(),
             is_leaving: watch::Sender::new(false),
         });
+        process.wait_for(shared.check_neighbours())?;
         let (inbox, calls) = mpsc::unbounded_channel();
         let keeper = Self { shared: Arc::clone(&shared), inbox: KeeperInbox(inbox) };
         process.spawn("keeper", move || async move {
@@ -161,6 +163,7 @@ impl Keeper {
                 () = shared.restart.notified() => {}
                 () = shared.serve(calls) => {}
                 () = shared.wait_for_successor() => {}
+                error = shared.wait_for_other_cluster() => return Err(error.into()),
                 never = shared.keep_watching() => match never {},
             }
             shared.is_leaving.send_replace(true);

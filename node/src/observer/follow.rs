@@ -185,7 +185,9 @@ impl Driver {
     /// Starts an attempt if none is running, and makes the calls that are due.
     pub(super) fn keep_following(&mut self) {
         let now = self.now;
-        if self.is_behind() && self.following.find_at.take_if(|at| now >= *at).is_some() {
+        // `quorate init` relies on these calls to notice an observer whose machines have lost their disks.
+        let is_lost = self.is_behind() || self.following.problem.is_some();
+        if is_lost && self.following.find_at.take_if(|at| now >= *at).is_some() {
             self.out.push(Output::Find);
         }
         let following = &mut self.following;

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
 use quorate_harness::attacks::web;
-use quorate_harness::{Daemon, Fleet, free_address, program, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{
+    Daemon, Fleet, free_address, program, quorate, stderr, stdout, succeeds, wait_until,
+};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::recovery::{Founding, MachineSurvey};
 use quorate_protocol::time::Millis;
 use quorate_transport::Credentials;
 use quorate_transport::dial::keeper::{IDENTIFY_TIMEOUT, keeper_at};
 use quorate_transport::dial::stub::within;
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 /// Starts machines that wait for `init`. The first one gets these options.
@@ -111,10 +114,51 @@ fn init_refuses_a_machine_that_an_observer_with_data_calls() {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
-    wait_until("the observer calls", || {
-        stdout(&fleet.run(&["status", "--server", &machine])).contains("has called")
-    });
     assert_ends(&fleet.run(&["init", &machine]), 3, "an existing cluster has called");
+    assert!(stdout(&fleet.run(&["status", "--server", &machine])).contains("has called"));
+    let plan = fleet.run(&["recover", "--from", "nothing", "--dry-run", "--server", &machine]);
+    assert!(stdout(&plan).contains("DATA MAY BE LEFT"), "{plan:?}");
+}
+
+#[test]
+fn a_former_trial_does_not_start_beside_the_cluster_in_its_list() {
+    let mut fleet = Fleet::founded(3);
+    let data = fleet.data(0).display().to_string();
+    let own = free_address();
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet
+        .start_command(0, &mut quorate(fleet.dir(), &["serve", "--listen", &own, "--data", &data]));
+    fleet.run_ok(&["write", "k", "of the trial", "--server", &own]);
+    fleet.kill(0);
+    fleet.start(0, 3, &[]);
+    wait_until("it refuses", || fleet.has_ended(0));
+    assert!(fleet.log(0).contains("has a cluster of its own"), "{}", fleet.log(0));
+
+    (1..3).for_each(|machine| fleet.kill(machine));
+    fleet.start(0, 3, &[]);
+    fleet.run_ok(&["read", "k", "--server", &fleet.addresses[0]]);
+    fleet.start(1, 3, &[]);
+    wait_until("it stops once the cluster is back", || fleet.has_ended(0));
+}
+
+#[test]
+fn a_copy_that_has_met_its_original_never_starts() {
+    let mut fleet = Fleet::founded(3);
+    let own = free_address();
+    fleet.signal(2, Signal::STOP);
+    succeeds(Command::new("cp").arg("-a").arg(fleet.data(2)).arg(fleet.dir().join("copy")));
+    fleet.signal(2, Signal::CONT);
+    let list = format!("{},{},{own}", fleet.addresses[0], fleet.addresses[1]);
+    let mut copy =
+        quorate(fleet.dir(), &["serve", "--listen", &own, "--cluster", &list, "--data", "copy"]);
+    fleet.kill(0);
+    fleet.start_command(0, &mut copy);
+    wait_until("it refuses", || fleet.has_ended(0));
+    assert!(fleet.log(0).contains("is a copy of the data"), "{}", fleet.log(0));
+    fleet.kill(2);
+    fleet.start_command(0, &mut copy);
+    wait_until("it still refuses while the original is down", || fleet.has_ended(0));
 }
 
 #[test]

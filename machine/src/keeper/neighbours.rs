@@ -1,0 +1,105 @@
+//! Refuses a directory that would harm a running cluster, or hide its data.
+
+use std::fs;
+use std::time::Duration;
+
+use quorate_process::Error;
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::rpc::recovery::Identity;
+use quorate_server::member::record::Record;
+use quorate_transport::dial::keeper::identify_all;
+
+use super::KeeperState;
+
+/// The file that marks a copy. It has the name of the data, and the address of the original.
+const COPY: &str = "copy";
+
+/// The time between two calls of a cluster of one machine to the other machines in its list.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Machines that start together answer each other within this time.
+const STARTING_FOR: Duration = Duration::from_secs(10);
+
+impl KeeperState {
+    /// Calls other machines only if the address has changed, or if a cluster of one has a longer list.
+    pub(super) async fn check_neighbours(&self) -> Result<(), Error> {
+        self.check_no_original().await?;
+        self.check_no_other_cluster().await
+    }
+
+    /// Returns once a listed machine, which was silent at the start, turns out to belong to another cluster.
+    pub(super) async fn wait_for_other_cluster(&self) -> Error {
+        while self.roles.configured.iter().any(|at| !self.is_own(at))
+            && self.lone_record().is_some()
+        {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            if let Err(error) = self.check_no_other_cluster().await {
+                return error;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn is_own(&self, address: &String) -> bool {
+        self.roles.server.iter().chain(&self.roles.node).any(|own| own == address)
+    }
+
+    /// Returns the server's record, if it is the only member of its registry.
+    fn lone_record(&self) -> Option<Record> {
+        let is_alone = |it: &Record| it.state().is_some_and(|it| it.registry_members.len() == 1);
+        self.home.record().filter(|it| !it.is_empty() && is_alone(it))
+    }
+
+    /// A copy looks like a machine that has moved, so the others would accept it in place of the original. It stays marked,
+    /// because a service manager restarts it until the original happens to be down.
+    async fn check_no_original(&self) -> Result<(), Error> {
+        let name = format!("{} ", self.home.disk().name());
+        let file = self.home.dir.join(COPY);
+        let marked =
+            fs::read_to_string(&file).ok().and_then(|it| Some(it.strip_prefix(&name)?.to_owned()));
+        let original = if marked.is_some() { marked } else { self.find_original().await };
+        let Some(address) = original else { return Ok(()) };
+        // If this fails, the next start asks the original again.
+        drop(quorate_disk::replace(&self.home.dir, COPY, format!("{name}{address}").as_bytes()));
+        Err(Error::Config(format!(
+            "{dir} is a copy of the data of the machine at {address}, which has run since, so the cluster would lose \
+             writes. Start this machine with an empty directory. To move that machine, stop it, and copy its data into an \
+             empty directory. To make another cluster from the copy, pass it to `quorate recover --from`",
+            dir = self.home.dir.display()
+        )))
+    }
+
+    /// Returns an earlier address of this data, if the same data answers there.
+    async fn find_original(&self) -> Option<String> {
+        let (disk, record, news) = (self.home.disk(), self.home.record(), self.home.news());
+        let server = record.as_ref().and_then(|it| it.state()?.registry_members.get(&it.disk_id));
+        let nodes = news.iter().flat_map(|it| it.nodes.values());
+        let node = nodes.filter(|it| it.disk_id == disk.id).map(|it| &it.address);
+        let earlier = server.into_iter().chain(node).filter(|at| !self.is_own(at));
+        let found = identify_all(Vec::from_iter(earlier.cloned()), &self.credentials).await;
+        found.into_iter().find(|(_, it)| it.disk == disk).map(|(address, _)| address)
+    }
+
+    /// A directory from a trial would serve its own keys at the address of one of the listed machines.
+    async fn check_no_other_cluster(&self) -> Result<(), Error> {
+        let record = self.lone_record();
+        let Some(state) = record.as_ref().and_then(Record::state) else { return Ok(()) };
+        // An outdated list must not stop a running machine, so later the other cluster must expect this one too.
+        let is_starting = self.started.elapsed() < STARTING_FOR;
+        let is_rival = |Identity { disk, lineage, servers, .. }: &Identity| {
+            ![ClusterId::default(), state.cluster].contains(&disk.cluster)
+                && !lineage.succeeds(state.cluster)
+                && !state.settings.lineage.succeeds(disk.cluster)
+                && (is_starting || servers.iter().any(|at| self.is_own(at)))
+        };
+        let listed = self.roles.configured.iter().filter(|at| !self.is_own(at));
+        let found = identify_all(Vec::from_iter(listed.cloned()), &self.credentials).await;
+        let Some((address, _)) = found.iter().find(|(_, it)| is_rival(it)) else { return Ok(()) };
+        Err(Error::Config(format!(
+            "{dir} has a cluster of its own, but {address} in --cluster belongs to another one. To keep this cluster, \
+             remove {address} from --cluster. To join the other, move the directory aside; only it has what was written \
+             to this machine",
+            dir = self.home.dir.display()
+        )))
+    }
+}
