@@ -91,6 +91,10 @@ impl Cluster {
             3 | 4 => 3,
             _ => 5,
         };
+        // Further machines join a founded cluster only as nodes.
+        let founded = std::fs::read_to_string(self.files().join(FOUNDED_FILE));
+        let registry_members =
+            founded.ok().and_then(|it| it.parse().ok()).unwrap_or(registry_members);
         self.runtime.servers = addresses.values().take(registry_members).cloned().collect();
         self.runtime.write(&self.dir)?;
         if self.runtime.trace.is_some() && !self.files().join(FOUNDED_FILE).exists() {
@@ -171,7 +175,7 @@ impl Cluster {
             let why = String::from_utf8_lossy(&output.stderr);
             return Err(Failure::unavailable(format!("cannot found the cluster: {}", why.trim())));
         }
-        std::fs::write(&founded, "")
+        std::fs::write(&founded, self.runtime.servers.len().to_string())
             .map_err(Failure::cannot(format!("write {}", founded.display())))
     }
 

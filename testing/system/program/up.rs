@@ -132,6 +132,14 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
 }
 
 #[test]
+fn a_stopped_cluster_starts_again_with_more_nodes() {
+    let cluster = Detached::start(&["--nodes", "1"]);
+    run_ok(cluster.dir(), &["down"]);
+    run_ok(cluster.dir(), &["up", "--detach", "--nodes", "3"]);
+    wait_for_members(cluster.dir(), [1, 2, 3]);
+}
+
+#[test]
 fn a_node_can_be_killed_and_restarted_from_another_terminal() {
     let cluster = Detached::start(&["--nodes", "3"]);
     let dir = cluster.dir();
