@@ -433,6 +433,31 @@ fn new_certificates_are_taken_up_without_a_restart() {
 }
 
 #[test]
+fn the_certificate_of_another_cluster_is_not_revoked_in_its_place() {
+    let (machine, other) = (Machine::start(), tempfile::tempdir().unwrap());
+    run_ok(other.path(), &["certs", "init"]);
+    run_ok(other.path(), &["certs", "issue", "foreign"]);
+    let foreign = other.path().join("quorate-certs/foreign");
+    let said = stderr(&machine.run("root", &["certs", "revoke", foreign.to_str().unwrap()]));
+    assert!(said.contains("not a certificate of this cluster's authority"), "{said}");
+}
+
+#[test]
+fn a_certificate_is_reloaded_although_it_is_older_than_another_file() {
+    let dir = tempfile::tempdir().unwrap();
+    run_ok(dir.path(), &["certs", "init"]);
+    run_ok(dir.path(), &["certs", "issue", "old", "new"]);
+    let [old, new] = ["old", "new"].map(|it| dir.path().join("quorate-certs").join(it));
+    let authority = std::fs::File::open(old.join("ca.pem")).unwrap();
+    authority.set_modified(SystemTime::now() + 100 * TIMEOUT).unwrap();
+    let tls = Tls::open(&old).unwrap();
+    for file in ["cert.pem", "key.pem"] {
+        std::fs::copy(new.join(file), old.join(file)).unwrap();
+    }
+    assert_eq!(tls.serial(), Tls::open(&new).unwrap().serial());
+}
+
+#[test]
 fn nothing_listens_to_other_machines_unprotected() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["serve", "--cluster", "127.0.0.1:1", "--listen", "0.0.0.0"];

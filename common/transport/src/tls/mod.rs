@@ -148,7 +148,7 @@ struct Acceptors {
 /// The files' contents.
 struct Loaded {
     /// The latest modification time of the files.
-    modified: SystemTime,
+    modified: Modified,
     /// `None` with raw public keys.
     authority: Option<Arc<RootCertStore>>,
     connector: TlsConnector,
@@ -174,15 +174,40 @@ impl Tls {
         }))
     }
 
-    /// Returns whether a certificate of the chain in a file names our authority as its issuer. Checks no signature.
+    /// Returns whether our authority has signed a certificate of the chain in a file. All authorities of `quorate certs`
+    /// have the same name.
     #[must_use]
     pub fn is_issuer_of(&self, file: &Path) -> bool {
+        use webpki::Error::{CertExpired, InvalidSignatureForPublicKey, UnknownIssuer};
         let Some(authority) = self.current().authority.clone() else { return false };
-        let chain = CertificateDer::pem_file_iter(file).into_iter().flatten();
-        chain.map_while(Result::ok).any(|der| {
-            webpki::EndEntityCert::try_from(&der)
-                .is_ok_and(|it| authority.roots.iter().any(|root| *root.subject == *it.issuer()))
-        })
+        let chain = certificates(file).unwrap_or_default();
+        let parsed =
+            Vec::from_iter(chain.iter().filter_map(|it| webpki::EndEntityCert::try_from(it).ok()));
+        let is_named = |it: &webpki::EndEntityCert<'_>| {
+            authority.roots.iter().any(|root| *root.subject == *it.issuer())
+        };
+        let is_signed = |it: &webpki::EndEntityCert<'_>| {
+            let algorithms = provider().signature_verification_algorithms.all;
+            let usage = webpki::KeyUsage::client_auth();
+            let verify = |time| {
+                it.verify_for_usage(
+                    algorithms,
+                    &authority.roots,
+                    &chain[1..],
+                    time,
+                    usage,
+                    None,
+                    None,
+                )
+            };
+            // A renewal has the serial of the expired certificate.
+            let path = match verify(UnixTime::now()) {
+                Err(CertExpired { not_after, .. }) => verify(not_after),
+                path => path,
+            };
+            !matches!(path, Err(InvalidSignatureForPublicKey | UnknownIssuer))
+        };
+        parsed.iter().any(is_named) && parsed.first().is_some_and(is_signed)
     }
 
     /// Creates a configuration without a certificate authority. `client` and `server` verify the peers themselves.
@@ -190,7 +215,7 @@ impl Tls {
     pub fn custom(client: ClientConfig, server: ServerConfig, identify: Identify) -> Arc<Self> {
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let loaded = Loaded {
-            modified: SystemTime::UNIX_EPOCH,
+            modified: Modified::default(),
             authority: None,
             connector: TlsConnector::from(Arc::new(client)),
             acceptors: Some(Acceptors {
@@ -305,7 +330,7 @@ impl Tls {
     fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.loaded.lock();
         if let IdentitySource::Directory(directory) = &self.source
-            && last_modified(directory) != Some(loaded.modified)
+            && last_modified(directory) != loaded.modified
         {
             // The new files may be only partly written. The next connection tries again.
             if let Ok(read) = Loaded::read(directory) {
@@ -366,7 +391,7 @@ impl Loaded {
     fn read(directory: &Path) -> Result<Self, TlsError> {
         let unusable = |why: String| TlsError::Unusable { directory: directory.to_owned(), why };
         let wrong = |error: rustls::Error| unusable(error.to_string());
-        let modified = last_modified(directory).unwrap_or(SystemTime::UNIX_EPOCH);
+        let modified = last_modified(directory);
         let mut authority = RootCertStore::empty();
         for certificate in certificates(&directory.join(AUTHORITY))? {
             authority.add(certificate).map_err(wrong)?;
@@ -469,11 +494,12 @@ fn acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// The latest modification time of the files in a directory.
-fn last_modified(directory: &Path) -> Option<SystemTime> {
-    let files = [AUTHORITY, CERTIFICATE, KEY];
-    let changed = files.iter().map(|name| fs::metadata(directory.join(name))?.modified());
-    changed.filter_map(Result::ok).max()
+/// The modification time of each file in a directory. A copy may keep a time that is older than that of another file.
+type Modified = [Option<SystemTime>; 3];
+
+fn last_modified(directory: &Path) -> Modified {
+    [AUTHORITY, CERTIFICATE, KEY]
+        .map(|name| fs::metadata(directory.join(name)).ok()?.modified().ok())
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
