@@ -76,7 +76,8 @@ pub(super) async fn import(
     let options = ReadOptions::default().timeout(request.timeout);
     if report.leases > 0 && Access::new(client).is_on(options).await.unwrap_or(true) {
         print_message(
-            "warning: access control is on, so only administrators can renew the new leases",
+            "warning: access control is on, so only administrators can renew the new leases. If the clients must renew \
+             them, run `quorate auth disable`, and repeat this command with --overwrite",
         );
     }
     judge(&transfer, &report)

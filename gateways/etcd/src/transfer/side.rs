@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_admin::{AdminError, Operator, Progress};
+use quorate_admin::{Access, AdminError, Operator, Progress};
 use quorate_client::router::command::{Command, CommandError, Get, Range};
 use quorate_client::router::{ChangeOptions, Leases, Listing, ReadOptions, Router};
 use quorate_client::{Error, Key, LeaseId, Revision};
@@ -143,8 +143,14 @@ impl Side<'_> {
                 let Some(found) = leases.list(Some(lease), timeout).await?.pop() else {
                     return Ok(());
                 };
+                // A rehearsal with access control has given the lease to its user, whom the clients cannot replace.
+                let is_same = Some(found.ttl) == ttl.map(Into::into)
+                    && (found.owner.is_none()
+                        || Access::new(client)
+                            .is_on(ReadOptions::default().timeout(timeout))
+                            .await?);
                 match leases.keep_alive(lease, timeout).await {
-                    Ok(Some(_)) if Some(found.ttl) == ttl.map(Into::into) => return Ok(()),
+                    Ok(Some(_)) if is_same => return Ok(()),
                     Ok(_) | Err(Error::Failed(CommandError::LeaseIsTtl { .. })) => {}
                     Err(error) => return Err(error.into()),
                 }
