@@ -243,10 +243,30 @@ impl<'a> Operator<'a> {
         status.nodes.iter().map(|(node, known)| (*node, address(known))).collect()
     }
 
-    /// Requests the status of a process. Tries it as a server first, unless it is known to be a node.
+    /// Requests the status of a process. A crowd can fill its room for handshakes, so a closed connection is tried again.
     async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
-        let links = self.links();
         let deadline = deadline_after(timeout);
+        let mut busy = None;
+        loop {
+            let probed = self.probe_once(address, is_node, deadline).await;
+            let (Probed::Silent(error) | Probed::Node(Err(NoStatus::Call(error)), _)) = &probed
+            else {
+                return probed;
+            };
+            // The last attempt has had little time, so its error says less.
+            if Instant::now() >= deadline {
+                return busy.unwrap_or(probed);
+            }
+            if !error.is_busy() {
+                return probed;
+            }
+            busy = Some(probed);
+        }
+    }
+
+    /// Tries the process as a server first, unless it is known to be a node.
+    async fn probe_once(self, address: &str, is_node: bool, deadline: Instant) -> Probed {
+        let links = self.links();
         if !is_node {
             let server = RegistryClient::from(links.registry(address));
             match server.status(until(deadline)).await.map_err(unwrap_error) {

@@ -88,7 +88,9 @@ fn of_denial(denial: impl Into<Box<Denial>>) -> Status {
 
 pub(crate) fn of_login(error: LoginError) -> Status {
     match error {
-        LoginError::Busy | LoginError::Full => too_many_requests(),
+        LoginError::Busy => too_many_requests(),
+        // With exactly this text, etcd's client repeats even a write at its next endpoint.
+        LoginError::Full => Status::new(Code::Unavailable, "there is no connection available"),
         LoginError::InvalidToken => bad_token(),
         LoginError::Store(error) => of(error),
     }

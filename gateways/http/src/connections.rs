@@ -9,8 +9,8 @@ use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hyper::Request;
 use hyper::body::Incoming;
+use hyper::{Method, Request};
 use hyper_util::server::conn::auto;
 use quorate_gateway::web::{self, Executor, Head, Protocol, ResponseFuture};
 use quorate_gateway::{Arrival, Credentials, Logins};
@@ -65,7 +65,14 @@ impl Protocol for Http {
     fn describe(request: &Request<Incoming>) -> Head {
         let path = request.uri().path();
         let is_renewal = path.starts_with("/v1/leases/") && path.ends_with("/renew");
-        let is_urgent = is_renewal || health::is_probe(path);
+        // With each renewal, the holder of a lock checks that nobody has broken it.
+        let is_lock_check = request.method() == Method::GET
+            && path == "/v1/kv"
+            && request
+                .uri()
+                .query()
+                .is_some_and(|it| it.starts_with("key=locks/") || it.starts_with("key=locks%2F"));
+        let is_urgent = is_renewal || is_lock_check || health::is_probe(path);
         let header = request.headers().get(AUTHORIZATION);
         Head {
             credentials: header.map_or(Credentials::Certificate, |it| {

@@ -114,7 +114,12 @@ impl Health {
     pub fn of(mut found: ClusterStatus) -> Self {
         let observers = observers::separate(&mut found);
         let view = newest_view(&found);
-        let may_lack_route = found.is_outside;
+        let mut failures = found
+            .silent
+            .values()
+            .chain(found.nodes.iter().filter_map(|it| it.status.as_ref().err()));
+        let may_lack_route = found.is_outside
+            || failures.any(|it| matches!(it, NoStatus::Call(error) if error.is_busy()));
         if observers::has_only_observers(&found) {
             return Self { found, view, observers, cursors: Vec::new(), may_lack_route };
         }

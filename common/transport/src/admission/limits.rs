@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | the state | 45 % up to 1 GiB, and 60 % of the rest |
 //! | requests and responses | 10 %, and a reserve of 1 % |
-//! | the connections and handshakes of all ports | 60 % of what the state leaves, so a third up to 1 GiB |
+//! | the connections and handshakes of all ports | 60 % of what the state leaves, so a third up to 1 GiB, and 2 % for native clients |
 //! | the messages that wait for devices | at most 2.5 % |
 
 use std::sync::LazyLock;
@@ -38,7 +38,7 @@ pub const FIRST_SUBSCRIPTIONS_BYTES: usize = 8 * KIB;
 
 /// A port that speaks Quorate's own protocol, such as that of a server or a node.
 pub const NATIVE_PORT: PortKind =
-    PortKind { connections_max: 16_384, ..PortKind::new("native", 64 * KIB) };
+    PortKind { connections_max: 16_384, has_reserve: true, ..PortKind::new("native", 64 * KIB) };
 
 pub const HTTP_PORT: PortKind = PortKind {
     replaces_idle: true,
@@ -236,13 +236,23 @@ pub struct PortKind {
     pub grace: Duration,
     /// Whether a new client may replace an idle connection of its own user. Only a client that expects that is unharmed.
     pub replaces_idle: bool,
+    /// Whether the port's first connections use [`TableLimits::reserve_bytes`]. A native client needs a place at the
+    /// coordinator, whereas the others can go to any machine.
+    pub has_reserve: bool,
 }
 
 impl PortKind {
     #[must_use]
     pub const fn new(name: &'static str, connection_bytes: usize) -> Self {
         let grace = Duration::from_secs(2);
-        Self { name, connection_bytes, connections_max: usize::MAX, grace, replaces_idle: false }
+        Self {
+            name,
+            connection_bytes,
+            connections_max: usize::MAX,
+            grace,
+            replaces_idle: false,
+            has_reserve: false,
+        }
     }
 }
 
@@ -256,7 +266,9 @@ pub struct TableLimits {
     pub has_grace: bool,
     /// The most that all clients that have logged in are charged.
     pub connection_bytes: usize,
-    /// The maximum number of those clients.
+    /// The further room for a port that has a reserve.
+    pub reserve_bytes: usize,
+    /// The maximum number of those clients, without the reserve.
     pub connections: usize,
     /// The most memory that all handshakes may keep beyond their charge.
     pub handshake_growth_bytes: usize,
@@ -272,6 +284,7 @@ impl TableLimits {
             handshakes,
             has_grace: false,
             connection_bytes: connections.saturating_mul(MIB / 4),
+            reserve_bytes: 0,
             connections,
             handshake_growth_bytes: 0,
             connection_growth_bytes: 0,
@@ -338,6 +351,7 @@ impl Limits {
         let handshake_growth_bytes = scaled(16 * MIB, 4_096);
         let connection_growth_bytes = memory / 64;
         let growth_bytes = handshake_growth_bytes + connection_growth_bytes;
+        let connection_bytes = pool_bytes - handshakes * HANDSHAKE_BYTES - growth_bytes;
         Self {
             state_bytes,
             client_bytes: memory / 10,
@@ -348,7 +362,8 @@ impl Limits {
             pool: TableLimits {
                 handshakes,
                 has_grace: true,
-                connection_bytes: pool_bytes - handshakes * HANDSHAKE_BYTES - growth_bytes,
+                connection_bytes,
+                reserve_bytes: connection_bytes / 16,
                 connections: usize::MAX,
                 handshake_growth_bytes,
                 connection_growth_bytes,

@@ -41,6 +41,9 @@ pub enum ConnectError {
     /// There was no response, or the failure may be temporary.
     #[error("{0}")]
     Failed(String),
+    /// The other process is alive, but has closed the connection, probably because it has too many.
+    #[error("{0}")]
+    Busy(String),
     /// The other process has not registered yet, and serves no peers until then.
     #[error(
         "the process at {address} has not joined its cluster yet; try again, and if the error \
@@ -141,7 +144,7 @@ impl ConnectError {
         match self {
             Self::BadAddress { .. } => 0,
             Self::NoListener { .. } => 1,
-            Self::Failed(_) => 2,
+            Self::Failed(_) | Self::Busy(_) => 2,
             _ => 3,
         }
     }
@@ -154,14 +157,14 @@ impl ConnectError {
     }
 
     fn hung_up(address: &str) -> Self {
-        Self::Failed(format!(
+        Self::Busy(format!(
             "{address} closed the connection immediately; it is shutting down, has too many connections, has different TLS \
              settings from this process, or is not Quorate"
         ))
     }
 
     fn busy(address: &str) -> Self {
-        Self::Failed(format!(
+        Self::Busy(format!(
             "{address} has reached its connection limit; try again, or close some connections"
         ))
     }

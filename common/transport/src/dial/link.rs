@@ -452,7 +452,7 @@ async fn run<Req: Message, Resp: Message>(link: Weak<LinkInner<Req, Resp>>) {
         };
         let dialed = shared.dial().await;
         drop(shared);
-        // A peer that hangs up before any answer counts as a failed dial. Otherwise the link would redial it without a
+        // A peer that hangs up before it has served a call counts as a failed dial. Otherwise the link would redial it without a
         // pause.
         if let Some(connection) = dialed
             && connection.run(&link).await

@@ -339,7 +339,9 @@ impl HelloPolicy {
 /// Describes a peer whose protocol version is not supported, as the rest of a sentence that starts with the peer.
 pub(crate) fn version_mismatch(ours: u16, theirs: u16) -> String {
     match is_too_old(theirs.into()) {
-        true => format!("runs an old release of Quorate, which does not work with this one; {MOVE_BY_BACKUP}"),
+        true => format!(
+            "runs an old release of Quorate, which does not work with this one; {MOVE_BY_BACKUP}"
+        ),
         false => format!(
             "speaks protocol version {theirs}, but this program speaks version {ours}; run the same \
              release on both ends"

@@ -1,6 +1,6 @@
 //! Ordinary crowds, and what happens when they do not fit.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use prost::Message as _;
@@ -11,7 +11,7 @@ use quorate_etcd::pb;
 use quorate_harness::attacks::client::{Api, Ask, FOE, FRIEND, HttpClient, connect, next_piece};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web::{self, Connection};
-use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes, until};
+use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes, stderr, until};
 use quorate_protocol::time::Millis;
 use quorate_transport::admission::limits::{UNREAD_TIMEOUT, limits};
 use tokio::io::AsyncWriteExt as _;
@@ -39,6 +39,8 @@ fn a_full_pool_keeps_its_watchers_and_serves_renewals_and_root() {
         limit_files(&mut machine);
         machine.start_alone(&[]).await;
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        // etcd's client tries its next endpoint only if this one is unavailable.
+        let refusal = |api| if matches!(api, Api::Etcd) { 503 } else { 429 };
         let mut watchers = Vec::new();
         for api in [Api::Http, Api::Etcd].into_iter().cycle().take(pool_size() + 20) {
             let connection = open(&machine, api).await;
@@ -47,17 +49,29 @@ fn a_full_pool_keeps_its_watchers_and_serves_renewals_and_root() {
                     next_piece(&mut body).await.unwrap();
                     watchers.push((connection, body));
                 }
-                (status, _) => assert_eq!(status, 429),
+                (status, _) => assert_eq!(status, refusal(api)),
             }
         }
         assert_eq!(watchers.len(), pool_size());
         for api in [Api::Http, Api::Etcd] {
             let late = open(&machine, api).await;
-            assert_eq!(late.call(api.read(&alice, "app/k")).await.unwrap().0, 429);
+            assert_eq!(late.call(api.read(&alice, "app/k")).await.unwrap().0, refusal(api));
             late.succeed(api.renew(&alice, 7)).await.unwrap();
             late.succeed(api.health()).await.unwrap();
         }
-        machine.refuses("alice", &["read", "app/k", "--timeout", "2s"], "too many connections");
+        let mut lock_check = Api::Http.read(&alice, "app/k");
+        lock_check.path = "/v1/kv?key=locks%2Fjob%2F7".into();
+        let status = open(&machine, Api::Http).await.call(lock_check).await.unwrap().0;
+        assert!(matches!(status, 403 | 404), "{status}");
+        machine.run_ok("alice", &["list", "app/"]);
+        let mut native = Vec::new();
+        let mut read = machine.command(Some("alice"), &["read", "app/k", "--timeout", "2s"]);
+        while !stderr(&read.output().unwrap()).contains("too many connections") {
+            assert!(native.len() <= pool_size() / 8, "the reserve has no end");
+            let client = machine.client("alice").await;
+            drop(timeout(Duration::from_secs(1), client.read("app/k")).await);
+            native.push(client);
+        }
         assert!(machine.run_ok("root", &["status"]).contains("connections_full"));
         machine.run_ok("root", &["backup", "all.jsonl"]);
 

@@ -124,6 +124,11 @@ impl Occupant {
         self.growth_bytes.load(Ordering::Relaxed) / GROWTH_STEP_BYTES * GROWTH_STEP_BYTES
     }
 
+    /// Returns the part of this weight that may use the reserve.
+    fn reserved(&self, weight: usize) -> usize {
+        if self.kind.has_reserve { weight } else { 0 }
+    }
+
     fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
     }
@@ -226,9 +231,15 @@ impl State {
         self.handshakes.values().map(|it| it.weight).sum()
     }
 
+    /// Returns the charge of the connections outside the reserve, after one more, of whose charge `reserved` may use it.
+    fn used_bytes(&self, charge: usize, reserved: usize) -> usize {
+        let SlotsByOwner { weight, reserved_weight, .. } = self.connections;
+        weight + charge - (reserved_weight + reserved).min(self.limits.reserve_bytes)
+    }
+
     /// Takes back the room that handshakes have borrowed from the connections.
     fn reclaim(&mut self) -> Option<()> {
-        while self.handshake_count() > self.limits.handshakes_beside(self.connections.weight) {
+        while self.handshake_count() > self.limits.handshakes_beside(self.used_bytes(0, 0)) {
             let port = self.handshakes.values_mut().max_by_key(|it| it.weight)?;
             let newest = port.ids_of(port.largest()?.0).next_back()?;
             port.evict(newest);
@@ -237,7 +248,7 @@ impl State {
     }
 
     fn add_handshake(&mut self, new: &Arc<Occupant>) -> Result<SlotId, Full> {
-        while self.handshake_count() >= self.limits.handshakes_beside(self.connections.weight) {
+        while self.handshake_count() >= self.limits.handshakes_beside(self.used_bytes(0, 0)) {
             self.evict_handshake_for(new)?;
         }
         self.last.0 += 1;
@@ -292,7 +303,7 @@ impl State {
         }
         let charge = self.limits.charge(occupant.kind);
         let may_displace = is_user || occupant.accepted.elapsed() > COMMAND_TIME;
-        while self.connections.weight + charge > self.limits.connection_bytes {
+        while self.used_bytes(charge, occupant.reserved(charge)) > self.limits.connection_bytes {
             if let Err(full) = self.make_room(occupant, (&owner, may_displace), charge) {
                 occupant.was_refused.store(is_user, Ordering::Relaxed);
                 self.refusals += 1;
@@ -353,6 +364,11 @@ impl State {
     }
 }
 
+/// Without access control, nobody is an administrator.
+fn is_administrator(who: &Principal) -> bool {
+    !who.is_limited() && who.account().is_some()
+}
+
 /// The slot of one connection. The slot is freed when this value is dropped.
 #[derive(Debug)]
 pub struct Slot {
@@ -377,10 +393,10 @@ impl Slot {
             return Ok(LoginCount::Unplaced);
         }
         let owner = Owner::of(who, self.occupant.source());
+        let is_user = !is_administrator(who);
         let mut count = LoginCount::Later;
         for (table, id) in &self.places {
-            count =
-                table.0.lock().log_in(*id, &self.occupant, (owner.clone(), who.is_limited()))?;
+            count = table.0.lock().log_in(*id, &self.occupant, (owner.clone(), is_user))?;
         }
         Ok(count)
     }
@@ -398,9 +414,8 @@ impl Slot {
     /// Like [`log_in`](Self::log_in), but a full table does not refuse a lease renewal, a health check or an
     /// administrator.
     pub fn admit(&self, who: &Principal, is_urgent: bool) -> Result<LoginCount, Full> {
-        let is_administrator = !who.is_limited() && who.account().is_some();
         match self.log_in(who) {
-            Err(Full) if is_urgent || is_administrator => Ok(LoginCount::Unplaced),
+            Err(Full) if is_urgent || is_administrator(who) => Ok(LoginCount::Unplaced),
             placed => placed,
         }
     }
@@ -506,6 +521,8 @@ type Weighted = (Arc<Occupant>, usize);
 struct SlotsByOwner {
     slots: BTreeMap<SlotId, (Owner, Weighted)>,
     weight: usize,
+    /// The weight of the ports that have a reserve.
+    reserved_weight: usize,
     /// The slots of each owner and their weight. Contains no empty sets.
     of_owner: BTreeMap<Owner, (BTreeSet<SlotId>, usize)>,
     /// For each owner, the weight of its slots and its oldest slot.
@@ -559,6 +576,7 @@ impl SlotsByOwner {
             *share += weight;
         });
         self.weight += weight;
+        self.reserved_weight += occupant.reserved(weight);
         self.slots.insert(id, (owner, (occupant, weight)));
     }
 
@@ -573,6 +591,7 @@ impl SlotsByOwner {
             *share -= weight;
         });
         self.weight -= weight;
+        self.reserved_weight -= occupant.reserved(weight);
         Some((occupant, weight))
     }
 

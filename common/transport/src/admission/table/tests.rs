@@ -146,6 +146,36 @@ fn a_full_table_keeps_its_crowd_and_serves_only_urgent_requests_and_root() {
 }
 
 #[test]
+fn devices_leave_the_reserve_to_native_clients() {
+    let limits = TableLimits::new(9, 100);
+    let table = Arc::new(Table::new(TableLimits {
+        reserve_bytes: 2 * limits.charge(&NATIVE_PORT),
+        ..limits
+    }));
+    let device = |number: usize| {
+        let slot = dial(&table, &DEVICE_PORT);
+        slot.take_over(&user(&format!("u{number}")), "lamp").map(|_| slot)
+    };
+    let crowd = Vec::from_iter((0..).map_while(|number| device(number).ok()));
+    let native = Vec::from_iter((0..).map_while(|_| connect(&table, "app").ok()));
+    assert_eq!((crowd.len(), native.len()), (100, 2));
+    assert!(device(0).is_ok(), "a device still replaces its own connection");
+    assert_eq!(evicted(&crowd), [0; 0]);
+}
+
+#[test]
+fn without_access_control_one_address_cannot_fill_the_table() {
+    let table = table(9, 100);
+    let from = |ip| {
+        let slot = table.take(at(ip), &DEVICE_PORT, Instant::now()).unwrap();
+        slot.log_in(&Principal::Unknown).map(|_| slot)
+    };
+    let crowd = Vec::from_iter((0..).map_while(|_| from("10.0.0.1").ok()));
+    assert!(from("10.0.0.2").is_ok());
+    assert_eq!(evicted(&crowd), [99]);
+}
+
+#[test]
 fn a_small_owner_displaces_a_large_one_up_to_a_sixteenth() {
     let table = table(9, 160);
     let crowd = [(); 160].map(|()| connect(&table, "ann").unwrap());

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::in_flight::InFlight;
 use super::{CallError, LinkInner, QueuedCall};
-use crate::Message;
 use crate::wire::connection::ClientConnection;
 use crate::wire::frame::{FrameError, Head, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+use crate::{ConnectError, Message};
 
 /// An open connection and the calls on it.
 pub(super) struct DialedConnection<Req, Resp> {
@@ -23,35 +23,53 @@ pub(super) struct DialedConnection<Req, Resp> {
     in_flight: InFlight<Resp>,
     /// The number of responses received.
     received: u64,
+    /// Whether the peer has served a call, and has sent nothing invalid.
+    has_served: bool,
+    /// Why the peer has last refused a call.
+    refusal: Option<String>,
 }
 
 impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     pub(super) fn new(connection: ClientConnection<Req, Resp>, address: String) -> Self {
-        Self { connection, address, in_flight: InFlight::new(), received: 0 }
+        Self {
+            connection,
+            address,
+            in_flight: InFlight::new(),
+            received: 0,
+            has_served: false,
+            refusal: None,
+        }
     }
 
     /// Runs the link's calls until the connection ends, or until the peer is unresponsive while a call waits to be
-    /// sent. Returns whether the peer has responded, and has sent nothing invalid.
+    /// sent. Returns whether the peer has served a call, and has sent nothing invalid.
     pub(super) async fn run(mut self, link: &Weak<LinkInner<Req, Resp>>) -> bool {
         self.carry(link).await;
         if let Some(shared) = link.upgrade() {
-            shared.state().is_usable = false;
+            let mut state = shared.state();
+            state.is_usable = false;
+            // This is the error of the calls that time out before the next dial.
+            if let Some(why) = self.refusal.take().filter(|_| !self.has_served) {
+                state.failed = Some(ConnectError::Busy(format!(
+                    "{} has refused the request: {why}",
+                    self.address
+                )));
+            }
+            drop(state);
             shared.broken.notify_one();
         }
-        let has_answered = self.received > 0;
+        let has_served = self.has_served;
         if !self.in_flight.is_empty() {
             // The peer is unresponsive, but the outstanding responses may still arrive.
             tokio::spawn(async move { self.carry(&Weak::new()).await });
         }
-        has_answered
+        has_served
     }
 
     async fn carry(&mut self, link: &Weak<LinkInner<Req, Resp>>) {
         if let Err(error) = poll_fn(|cx| self.poll(link, cx)).await {
             self.in_flight.end_all(Some(&CallError::lost(&self.address, error.to_string())));
-            if self.connection.has_invalid_input {
-                self.received = 0;
-            }
+            self.has_served &= !self.connection.has_invalid_input;
         }
     }
 
@@ -109,14 +127,16 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         self.received += 1;
         let caller = self.in_flight.take(head);
         let Some(caller) = caller.map_err(|error| self.connection.reject_input(error))? else {
+            self.has_served = true;
             return self.connection.skip_frame();
         };
         let (outcome, result) = match self.connection.decode_frame() {
             Ok(Reply::Done { body, .. }) => (Ok(body), Ok(())),
-            Ok(Reply::Failed { detail, .. }) => (Err(detail), Ok(())),
+            Ok(Reply::Failed { detail, .. }) => (Err(self.refusal.insert(detail).clone()), Ok(())),
             Ok(Reply::Arriving { .. }) => unreachable!("a confirmation has no caller"),
             Err(error) => (Err(error.to_string()), Err(error)),
         };
+        self.has_served |= outcome.is_ok();
         // Fails if the caller has stopped waiting.
         let _ = caller.send(outcome.map_err(|why| CallError::lost(&self.address, why)));
         result

@@ -42,6 +42,12 @@ impl CallError {
         Self::Lost { address: address.to_owned(), why: why.into() }
     }
 
+    /// Whether the peer is alive, but has not accepted the connection.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        matches!(self, Self::NotSent(ConnectError::Busy(_)))
+    }
+
     /// Whether the request was certainly not sent.
     #[must_use]
     pub fn is_undelivered(&self) -> bool {
