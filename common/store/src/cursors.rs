@@ -22,10 +22,16 @@ impl Store {
             is_held: self.is_held(&cursor),
             behind: self.revision.0.saturating_sub(cursor.revision.0),
             history_bytes: self.changes.bytes_after(cursor.revision),
-            lost_through: Some(self.oldest()).filter(|oldest| *oldest > cursor.revision),
+            lost_through: Some(self.oldest()).filter(|oldest| self.has_missed(&cursor, *oldest)),
             cursor,
         };
         self.all_cursors().into_iter().map(info).collect()
+    }
+
+    /// Returns whether the history lacks a revision that the cursor needs. That of its own last move is not needed.
+    fn has_missed(&self, cursor: &Cursor, oldest: Revision) -> bool {
+        let moved = self.records.get(&cursor.name.key()).map(|it| it.metadata().modified);
+        oldest > cursor.revision && (oldest > cursor.revision.next() || moved != Some(oldest))
     }
 
     /// Returns the highest revision to which a `Compact` command can compact the history.

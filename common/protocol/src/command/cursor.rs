@@ -143,7 +143,9 @@ impl CursorInfo {
     /// Returns whether the cursor retains more than half of `history_bytes_max`, but has not lost any changes yet.
     #[must_use]
     pub fn is_far_behind(&self, history_bytes_max: u64) -> bool {
-        self.lost_through.is_none() && self.history_bytes > history_bytes_max / 2
+        self.lost_through.is_none()
+            && history_bytes_max > 0
+            && self.history_bytes > history_bytes_max / 2
     }
 }
 
