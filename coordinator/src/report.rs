@@ -47,11 +47,13 @@ impl Core {
         }
     }
 
-    /// Whether the server has left `reconnect_attempts` reports unanswered. Heartbeats carry this flag, so that nodes
+    /// Whether the server has left `reconnect_attempts` reports unanswered, or one after a resignation. Heartbeats carry this flag, so that nodes
     /// that can still reach the server can depose this coordinator.
     #[must_use]
     pub fn has_lost_server(&self) -> bool {
-        self.is_serving() && self.server_failures >= self.settings.reconnect_attempts
+        let failures_max =
+            if self.resigned_at.is_some() { 1 } else { self.settings.reconnect_attempts };
+        self.is_serving() && self.server_failures >= failures_max
     }
 
     /// Updates the directory, and closes the streams to nodes that were removed.

@@ -80,7 +80,8 @@ fn check_header(
     from.take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     if owner(head, MAGIC_OF_1X).is_some() {
-        let why = format!("{name} belongs to an old release of Quorate, and this one cannot use it");
+        let why =
+            format!("{name} belongs to an old release of Quorate, and this one cannot use it");
         return Err(OpenError::Foreign(format!("{why}; {MOVE_BY_BACKUP}")));
     }
     let found = owner(head, MAGIC).ok_or_else(|| damaged("its header is damaged"))?;

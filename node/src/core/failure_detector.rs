@@ -106,6 +106,11 @@ impl FailureDetector {
         })
     }
 
+    /// Whether a node has answered none of this node's heartbeats for longer than `time`.
+    pub(crate) fn is_unreachable_for(&self, node: NodeId, time: Millis) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.unanswered_for > time)
+    }
+
     /// Whether a node is alive and has not announced a stop.
     pub(super) fn is_available(&self, now: Moment, node: NodeId, settings: &Settings) -> bool {
         self.peers.get(&node).is_some_and(|peer| !peer.beat.leaving)

@@ -3,6 +3,7 @@
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::event::Query;
 use quorate_protocol::access::Principal;
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{KvResponse, Level, Read, Refused};
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
 use quorate_protocol::time::{Millis, Moment};
@@ -31,6 +32,14 @@ impl Driver {
             self.now,
             self.node.settings().suspect_after_ms.times(BEHIND_AFTER_SUSPECTS),
         )
+    }
+
+    /// Returns the coordinator, if this node's calls have not reached it for longer than a failover takes.
+    #[must_use]
+    pub fn unreachable_coordinator(&self) -> Option<NodeId> {
+        let time = self.node.settings().suspect_after_ms.times(BEHIND_AFTER_SUSPECTS);
+        let coordinator = self.node.view()?.coordinator;
+        self.node.detector().is_unreachable_for(coordinator, time).then_some(coordinator)
     }
 
     fn is_too_old(&self, age: Option<Millis>) -> bool {

@@ -59,10 +59,8 @@ pub(super) trait Host {
         false
     }
 
-    /// Returns why an observer's calls do not reach the coordinator.
-    fn cannot_forward(&self) -> Option<String> {
-        None
-    }
+    /// Returns why calls do not reach the coordinator.
+    fn cannot_forward(&self) -> Option<String>;
 
     /// Returns why a coordinator refuses reads and writes.
     fn disagreement(&self) -> Option<String> {
@@ -82,6 +80,10 @@ impl Host for Driver {
 
     fn is_drained(&self) -> bool {
         self.node().is_drained(self.now())
+    }
+
+    fn cannot_forward(&self) -> Option<String> {
+        Some(format!("its calls do not reach the coordinator, {}", self.unreachable_coordinator()?))
     }
 
     fn displacement(&self) -> Option<Finding> {

@@ -32,7 +32,9 @@ pub enum DirectoryError {
     #[error(transparent)]
     Dir(#[from] DirError),
     /// A release before 2.0.0-rc.2 wrote the directory.
-    #[error("{dir} belongs to an old release of Quorate, and this one cannot use it; {MOVE_BY_BACKUP}")]
+    #[error(
+        "{dir} belongs to an old release of Quorate, and this one cannot use it; {MOVE_BY_BACKUP}"
+    )]
     TooOld { dir: PathBuf },
     /// The identity file cannot be read.
     #[error(

@@ -39,7 +39,7 @@ pub(super) struct Facts {
     pub(super) is_drained: bool,
     /// For the coordinator, the shortest recent time in which each member acknowledged a batch.
     pub(super) member_times: Vec<(NodeId, Duration)>,
-    /// The reason why an observer's calls do not reach the coordinator.
+    /// The reason why calls do not reach the coordinator.
     pub(super) cannot_forward: Option<String>,
     /// For the coordinator, the reason why it refuses reads and writes.
     pub(super) disagreement: Option<String>,
@@ -89,8 +89,10 @@ fn standing(status: &NodeStatus, facts: &Facts) -> Option<Finding> {
             Some(kinds::NODE_ISOLATED.found(what))
         }
         _ => facts.cannot_forward.as_ref().map(|why| {
-            let what = format!("the observer cannot forward writes or confirm reads: {why}");
-            kinds::OBSERVER_CANNOT_FORWARD.found(what)
+            let is_observer = status.role == Role::Observer;
+            let kind =
+                if is_observer { kinds::OBSERVER_CANNOT_FORWARD } else { kinds::NODE_ISOLATED };
+            kind.found(format!("the {who} cannot forward writes or confirm reads: {why}"))
         }),
     }
 }
@@ -231,7 +233,11 @@ mod tests {
             (|it, _| it.lost_data = true, "node_catching_up"),
             (|_, facts| facts.has_caught_up = false, "node_catching_up"),
             (|it, _| it.is_behind = true, "node_isolated"),
-            (|_, facts| facts.cannot_forward = Some(String::new()), "observer_cannot_forward"),
+            (|_, facts| facts.cannot_forward = Some(String::new()), "node_isolated"),
+            (
+                |it, facts| (it.role, facts.cannot_forward) = (Role::Observer, Some(String::new())),
+                "observer_cannot_forward",
+            ),
             (|it, _| (it.shard, it.is_suspended) = (Some(ShardId(2)), true), "shard_suspended"),
             (|_, facts| facts.disagreement = Some(String::new()), "states_differ"),
             (|it, _| it.live_bytes = 801, "store_filling"),

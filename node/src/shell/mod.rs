@@ -213,6 +213,8 @@ impl Process for Node {
             // Check this before opening the files. Opening changes them, and they may belong to another cluster.
             server.check().await?;
         }
+        let watched = server.clone();
+        config.own.add_status_hook(move |status| status.has_lost_servers = watched.are_lost());
         let Opened { directory, log, state, found } =
             open::open(directory, config.log_segment_bytes)?;
         let myself = NodeIdentity {
@@ -283,7 +285,8 @@ impl Process for Node {
         mut inputs: mpsc::UnboundedReceiver<Input>,
         mut stop: Pin<&mut impl Future<Output = ()>>,
     ) -> Result<(), Error> {
-        let registering = self.driver.node().registration(ProcessId(random_u128()));
+        let process = ProcessId(random_u128());
+        let registering = self.driver.node().registration(process);
         let server = self.server.clone();
         let mut registration = Box::pin(async move { server.register(registering).await });
         let mut has_registered = false;
@@ -306,6 +309,7 @@ impl Process for Node {
                 registered = &mut registration, if !has_registered => {
                     has_registered = true;
                     self.registered(registered?);
+                    tokio::spawn(self.server.clone().watch(self.driver.node().registration(process)));
                 }
                 1.. = inputs.recv_many(&mut burst, BURST_MAX) => {
                     if self.is_quiet() {

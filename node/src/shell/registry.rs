@@ -1,6 +1,7 @@
 //! Calls to the servers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -25,6 +26,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 const REGISTER_AGAIN_MIN: Duration = Duration::from_millis(50);
 /// The longest delay between two attempts to register. `quorate init` relies on it to notice a node with data.
 const REGISTER_AGAIN_MAX: Duration = Duration::from_millis(400);
+/// The interval at which a node looks at its certificate, and calls the servers if none is on its own machine.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of such calls that must fail in a row before the node says that it has lost the servers.
+const LOST_AFTER_FAILURES: u32 = 3;
 /// The maximum number of times that a resignation is sent while no server responds.
 const RESIGN_ATTEMPTS_MAX: u32 = 20;
 
@@ -35,6 +40,8 @@ pub(crate) struct Servers {
     given: Vec<RegistryLink>,
     /// The last leader.
     leader: Arc<Mutex<Option<RegistryLink>>>,
+    /// The number of the last calls of [`watch`](Self::watch) that have failed.
+    failures: Arc<AtomicU32>,
     cluster: KnownCluster,
     archive: Option<watch::Receiver<ArchiveContents>>,
 }
@@ -47,7 +54,13 @@ impl Servers {
     ) -> Self {
         let link = |address: &String| link(address, cluster);
         let given = addresses.iter().map(link).collect();
-        Self { given, leader: Arc::default(), cluster: cluster.clone(), archive }
+        Self {
+            given,
+            leader: Arc::default(),
+            failures: Arc::default(),
+            cluster: cluster.clone(),
+            archive,
+        }
     }
 
     /// Asks the last known leader, and then all servers at once. A request may therefore arrive twice.
@@ -216,6 +229,36 @@ impl Servers {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(REGISTER_AGAIN_MAX);
         }
+    }
+
+    /// Tells the registry of each new certificate, which it revokes when the machine is removed. Also notices a broken link
+    /// to the servers, which a follower would otherwise need only in the next election.
+    pub(crate) async fn watch(self, mut registered: RegisterRequest) {
+        let is_own = |server: &RegistryLink| {
+            node_beside(server.address()).as_ref() == Some(&registered.address)
+        };
+        let has_own_server = self.given.iter().any(is_own);
+        let tls = self.cluster.credentials().tls.clone();
+        while tls.is_some() || !has_own_server {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let certificate = tls.as_ref().and_then(|tls| tls.serial());
+            if certificate != registered.certificate {
+                let registering = RegisterRequest { certificate, ..registered.clone() };
+                let answer = self.ask(RegistryRequest::Register { registering }).await;
+                if matches!(answer, Ok(RegistryResponse::Register(Ok(_)))) {
+                    registered.certificate = certificate;
+                }
+            } else if !has_own_server {
+                let has_failed = self.ask(RegistryRequest::Coordinator {}).await.is_err();
+                let failures = self.failures.load(Ordering::Relaxed).saturating_add(1);
+                self.failures.store(if has_failed { failures } else { 0 }, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Returns whether no server has answered for a while.
+    pub(crate) fn are_lost(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) >= LOST_AFTER_FAILURES
     }
 
     /// The inner error is the reason to try again later.

@@ -35,7 +35,11 @@ impl Core {
         };
         if self.state.processes.get(&node) == Some(&registering.process) {
             // This is a repeated call, which may be late. Its log position may be outdated, so it does not prove data
-            // loss.
+            // loss. A process also repeats the call when it has loaded another certificate.
+            if self.state.directory[&node].certificate != registering.certificate {
+                let known = self.change().directory.get_mut(&node).expect("recognised above");
+                known.certificate = registering.certificate;
+            }
             return Ok(self.registered(node));
         }
         self.challenge(node, &registering)?;

@@ -149,6 +149,12 @@ impl Health {
 
     /// Reports the running machine that takes part in the most broken links between nodes.
     fn cut_off(&self) -> Option<Finding> {
+        if let Some(node) = self.cannot_reach_servers().iter().next() {
+            let what = format!(
+                "{node} is running, but its calls to the servers fail, so it cannot take part in an election"
+            );
+            return Some(kinds::MACHINE_CUT_OFF.found(what));
+        }
         let running =
             self.found.nodes.iter().filter_map(|it| Some((it.node?, it.status.as_ref().ok()?)));
         let running = Vec::from_iter(running.filter(|(_, status)| status.role != Role::Joining));

@@ -204,7 +204,16 @@ impl Health {
     /// Returns how many present members can fail while enough remain for a takeover and for the required number of
     /// copies.
     fn spare_nodes(&self, view: &View) -> usize {
-        self.spare_of(view, self.present(view).len())
+        let can_vote = |node| !self.cannot_reach_servers().contains(node);
+        self.spare_of(view, self.present(view).filter(can_vote).len())
+    }
+
+    /// Returns the nodes that cannot reach a server, although this client can.
+    pub(super) fn cannot_reach_servers(&self) -> Members {
+        let lost = self
+            .current_nodes()
+            .filter(|it| it.status.as_ref().is_ok_and(|it| it.has_lost_servers));
+        lost.filter(|_| self.server().is_some()).filter_map(|it| it.node).collect()
     }
 
     fn spare_of(&self, view: &View, present: usize) -> usize {

@@ -239,6 +239,20 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
 }
 
 #[test]
+fn a_node_that_has_lost_the_servers_is_reported_and_is_no_spare() {
+    let roles = [(1, Role::Coordinator), (2, Role::Member), (3, Role::Member)];
+    let mut nodes = roles.map(|(id, role)| node(id, role, Some(view(3, 1)), 9));
+    nodes[1].status.as_mut().unwrap().has_lost_servers = true;
+    let findings = health(Some(view(3, 1)), None, nodes.to_vec()).findings(None);
+    assert!(
+        findings
+            .iter()
+            .any(|it| it.what.starts_with("n2 is running, but its calls to the servers fail"))
+    );
+    assert!(findings.iter().any(|it| it.code == "no_spare"), "{findings:?}");
+}
+
+#[test]
 fn a_dead_node_outside_the_view_is_down() {
     let dead = NodeReport { status: Err(no_listener()), ..node(4, Role::Member, None, 0) };
     assert_eq!(health(Some(view(3, 1)), None, vec![dead]).nodes_json()[0]["role"], "down");

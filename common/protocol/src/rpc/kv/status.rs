@@ -58,6 +58,8 @@ pub struct NodeStatus {
     pub needs_snapshot: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub suspects: Vec<NodeId>,
+    /// Whether the node's calls to the servers fail, so that it can neither vote nor become the coordinator.
+    pub has_lost_servers: bool,
     /// The number of keys in the node's state.
     pub keys: u64,
     /// Whether the state has nothing but what a new cluster starts with.
