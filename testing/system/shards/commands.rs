@@ -71,6 +71,16 @@ fn conditions_under_a_lock(cluster: &Cluster) {
     fails(cluster, &["write", "b/locked", "3", "--holding", "locks/job/1@2"], 6, "lock was lost");
     fails(cluster, &["add", "b/locked", "--holding", "locks/job/1@2"], 6, "lock was lost");
     assert_eq!(ok(cluster, "read b/locked"), "1\n");
+    // The lock's shard must have the lower revision.
+    for _ in 0..20 {
+        ok(cluster, "write b/locked 1");
+    }
+    let revision = |json: String| {
+        serde_json::from_str::<serde_json::Value>(&json).unwrap()["revision"].clone()
+    };
+    let written = cluster.run_ok(&[&held[..], &["write", "b/locked", "1", "--json"]].concat());
+    let written = written.lines().find(|it| it.starts_with('{')).unwrap().to_owned();
+    assert_eq!(revision(written), revision(ok(cluster, "read b/locked --json")));
 }
 
 fn leases(cluster: &Cluster) {

@@ -97,13 +97,15 @@ fn has_succeeded((_, answer, _): &Applied) -> bool {
 
 /// Adds the results of the participants to the answer of the deciding shard.
 ///
-/// The result has the lowest revision of all these shards. A watch that starts after that revision can therefore repeat
-/// changes, but it misses none, whichever of the shards it watches.
+/// If the other shards have only conditions, the result has the revision of the deciding shard, and so that of the
+/// written keys. Otherwise it has the lowest revision of all these shards. A watch that starts after that revision can
+/// therefore repeat changes, but it misses none, whichever of the shards it watches.
 pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Applied {
     match applied {
         (entry_id, Answer::Txn(result), by) if result.succeeded => {
-            let revision =
-                commit.results.values().fold(result.revision, |it, part| it.min(part.revision));
+            let are_conditions = commit.results.values().all(|part| part.results.is_empty());
+            let others = commit.results.values().filter(|_| !are_conditions);
+            let revision = others.fold(result.revision, |it, part| it.min(part.revision));
             let mut parts = commit.results.clone();
             parts.insert(commit.deciding_shard, result);
             let results = join(txn, &commit.places, parts).unwrap_or_default();
