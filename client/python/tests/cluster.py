@@ -112,6 +112,18 @@ class Cluster:
             run(f"ip link set port{machine} master hub")
 
     @contextmanager
+    def deaf(self, machine: int) -> Iterator[None]:
+        """The machine can call its peers, but they cannot call its node."""
+        rules = [f"ip -n m{peer} rule %s to {HOSTS[machine]} dport 4748 blackhole" for peer in {0, 1, 2} - {machine}]
+        for rule in rules:
+            run(rule % "add")
+        try:
+            yield
+        finally:
+            for rule in rules:
+                run(rule % "delete")
+
+    @contextmanager
     def cut_from_peers(self, machine: int) -> Iterator[None]:
         """Clients still reach the machine."""
         for host in set(HOSTS) - {HOSTS[machine]}:

@@ -1,10 +1,14 @@
 """Each promise under the one fault that tests it."""
 
+import contextlib
+import itertools
 import os
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import FrameType
 from unittest import mock
 
 import pytest
@@ -122,6 +126,40 @@ def test_a_lock_and_its_waiter_outlast_a_machine_that_hangs(cluster: Cluster, db
             assert not waiter.done()
             lock.unlock()
             waiter.result(30).unlock()
+
+
+def test_a_waiter_leaves_a_machine_that_has_fallen_behind(cluster: Cluster) -> None:
+    machine = (cluster.coordinator() + 1) % 3
+    db = cluster.client(URLS[machine:] + URLS[:machine])
+    db.read("shop/mode")
+    with cluster.deaf(machine):
+        started = time.monotonic()
+        db.lock("shop/job", wait=40).unlock()
+        assert time.monotonic() - started < 30
+
+
+def test_an_interrupt_anywhere_in_a_request_hangs_nothing(db: Client) -> None:
+    def interrupt(at: int) -> None:
+        """Raises an exception when a function of httpcore returns, as a signal handler would."""
+        returns = itertools.count()
+
+        def hook(frame: FrameType, event: str, _: object) -> None:
+            if event == "return" and "httpcore" in frame.f_code.co_filename and next(returns) == at:
+                raise KeyboardInterrupt
+
+        with contextlib.suppress(KeyboardInterrupt):
+            sys.setprofile(hook)
+            db.read("shop/mode")
+        sys.setprofile(None)
+        db.read("shop/mode")
+        survived.append(at)
+
+    survived: list[int] = []
+    for at in range(150):
+        thread = threading.Thread(target=interrupt, args=[at], daemon=True)
+        thread.start()
+        thread.join(20)
+        assert at in survived
 
 
 def test_an_operator_can_take_a_lock_away(cluster: Cluster, db: Client) -> None:

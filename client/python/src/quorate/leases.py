@@ -160,14 +160,18 @@ class Lock:
         return {**json_fields(key=self.key), "created": self.token}
 
     def _acquire(self, value: str, deadline: float) -> Json:
+        skips = 0
         while not self.is_lost:
             wait = min(max(deadline - now(), 0), WAIT_MAX)
             query = {"lease": self._lease.id, "wait": with_unit(wait), "value": value}
             silence = min(wait + 2, ASK_AGAIN_AFTER)
-            request = Request("POST", f"locks/{in_url(self.name)}", query, silence=silence, is_wait=wait > 0)
+            path = f"locks/{in_url(self.name)}"
+            request = Request("POST", path, query, silence=silence, is_wait=wait > 0, skips=skips)
             try:
                 granted: Json = self._machines.call(request)
             except StillWaiting:
+                # A machine that has fallen behind accepts the request, but never sees that the lock is free.
+                skips += 1
                 continue
             except LockHeld:
                 # An abandoned request at another machine can also remove this waiter from the queue.

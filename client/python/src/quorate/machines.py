@@ -1,12 +1,14 @@
 """Sends each request to some machine of the cluster. This module alone decides whether a request is repeated."""
 
 import base64
+import importlib
 import itertools
 import logging
 import os
 import random
 import re
 import ssl
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,6 +20,13 @@ from .data import Json, in_url, now
 from .errors import Error, Invalid, OutcomeUnknown, Unauthenticated, Unavailable, from_problem
 
 log = logging.getLogger("quorate")
+
+RETRY_TOKEN_AFTER = 60.0
+
+# httpcore wraps its locks in Python code. If a signal handler raises an exception there, as for Ctrl-C, the lock stays
+# held, and httpcore's own cleanup waits for it forever. The interpreter's own locks have no such gap.
+for module, name in [("connection_pool", "ThreadLock"), ("connection", "Lock"), ("http11", "Lock")]:
+    setattr(importlib.import_module(f"httpcore._sync.{module}"), name, threading.RLock)
 
 
 @dataclass(frozen=True)
@@ -35,6 +44,8 @@ class Request:
     is_stream: bool = False
     is_wait: bool = False
     """Whether the machine is expected to be silent. The request then raises `StillWaiting`."""
+    skips: int = 0
+    """The request starts this many machines after the current one."""
     is_wanted: Callable[[], bool] = lambda: True
     """Whether another attempt is still of use."""
 
@@ -80,11 +91,15 @@ class Machines:
         deadline = now() + (self.timeout if request.timeout is None else request.timeout)
         failures: dict[str, Error] = {}
         for attempt in itertools.count():
-            url = self._current
+            start = self._urls.index(self._current) + (request.skips and request.skips + attempt)
+            url = self._urls[start % len(self._urls)]
             rounds = min(attempt // len(self._urls), 4)
             silence = min(request.silence * 2**rounds, max(deadline - now(), request.silence))
             try:
-                return self._send_logged_in(url, request, silence)
+                response = self._send_logged_in(url, request, silence)
+                if request.skips:
+                    self._current = url
+                return response
             except Unavailable as error:
                 failures[url] = error
                 self.leave(url, error)
@@ -129,9 +144,13 @@ class Machines:
             password = "Basic " + base64.b64encode(":".join(self._login).encode()).decode()
             try:
                 issued = json_of(self._send_once(url, Request("POST", "token"), silence, password))
-            except OutcomeUnknown as error:
+            except (OutcomeUnknown, Unavailable) as error:
+                # The old token has half of its time left, and a full machine still serves renewals with it.
+                if token and replace_at > 0:
+                    self._token = (token, now() + RETRY_TOKEN_AFTER)
+                    return f"Bearer {token}"
                 # The caller's own request has not been sent.
-                raise Unavailable(str(error)) from None
+                raise (error if isinstance(error, Unavailable) else Unavailable(str(error))) from None
             token = issued["token"]
             self._token = (token, now() + issued["remaining_ms"] / 1000 / 2)
         return token and f"Bearer {token}"
@@ -140,13 +159,15 @@ class Machines:
         """Raises `Unavailable` only if the request was certainly not applied."""
         query = "&".join(f"{name}={in_url(it)}" for name, it in (request.query or {}).items() if it is not None)
         pool = self._pool()
+        # A waiter asks every machine in turn, so a dead one must not hold it up for long.
+        connect = silence / 4 if request.skips else silence
         message = pool.build_request(
             request.method,
             f"{url}/v1/{request.path}{'?' if query else ''}{query}",
             json=request.body,
             headers={"Authorization": authorization} if authorization else None,
             # A change that has been sent cannot go elsewhere, so it gets all the time that there is.
-            timeout=httpx.Timeout(self.timeout if request.is_change else silence, connect=silence),
+            timeout=httpx.Timeout(self.timeout if request.is_change else silence, connect=connect),
             extensions={"quorate_url": url, "quorate_sent_at": now()},
         )
         try:
