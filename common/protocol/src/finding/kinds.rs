@@ -22,7 +22,7 @@ crate::kinds! {
         "The node or observer does not have the cluster's data yet, or the node is not a member yet.",
         "wait; if this persists while the cluster is available, check the machine's log";
     NODE_ISOLATED = "node_isolated", Unready, Machine,
-        "The node or observer has no contact with an active coordinator, so its data may be stale.",
+        "The node or observer has no contact with an active coordinator, or cannot call it. Its data may be stale, and its requests may fail.",
         "if the cluster is available, check this machine's network and its log";
     OBSERVER_CANNOT_FORWARD = "observer_cannot_forward", Unready, Machine,
         "The observer follows a node, but cannot reach the coordinator. It serves only stale reads and watches.",
@@ -77,8 +77,8 @@ crate::kinds! {
         "run `quorate shard resume`, as described in docs/runbooks/shard-lost.md";
     SHARD_DISPLACED = "shard_displaced", Unready, Cluster,
         "The cluster runs at the addresses of a shard of another cluster. It serves no keys.",
-        "if this cluster has no shards and is to replace that shard, add it to the other one. Otherwise choose \
-         one of the two. Save the keys of each shard of the other with `quorate backup FILE --from ADDRESS`, \
+        "if this cluster has no shards and is to replace that shard, add it to the other one. Otherwise decide \
+         which cluster to keep. For the other one, save the keys of each shard with `quorate backup FILE --from ADDRESS`, \
          stop all of those shards, and keep them down; see docs/runbooks/shard-lost.md";
     STATES_DIFFER = "states_differ", Unready, Cluster,
         "No majority of the nodes has the same data, so reads and writes fail.",
@@ -103,7 +103,7 @@ crate::kinds! {
         "The cluster is available, but one more failure would stop it.",
         "start the machines that are down, check the network, or wait until they have caught up";
     MACHINE_DOWN = "machine_down", Degraded, Cluster,
-        "A machine's node does not answer. That machine's own health checks fail.",
+        "A machine's node does not answer.",
         "start the machine, or check the network; a machine that stops by itself, as with a revoked certificate, logs why";
     MACHINE_CUT_OFF = "machine_cut_off", Warning, Cluster,
         "A machine answers this client, but calls between it and other machines fail.",
@@ -210,7 +210,7 @@ crate::kinds! {
     SHARD_MOVE_WAITS = "shard_move_waits", Degraded, Cluster,
         "A range is being moved to a shard that is unavailable. Its keys are unavailable until that shard returns.",
         "start the shard that the keys are moving to";
-    SHARD_REVOCATION_MISSING = "shard_revocation_missing", Warning, Cluster,
+    SHARD_REVOCATION_MISSING = "shard_revocation_missing", Degraded, Cluster,
         "A shard accepts a certificate that another shard has revoked.",
         "run `quorate certs revoke` again";
 }

@@ -9,7 +9,7 @@ quorate_protocol::kinds! {
          The times in the gap cannot be restored. Later times can.",
         "`quorate verify` with the archive's address lists the times that can be restored";
     ARCHIVE_SHARED = "archive_shared", Degraded, Cluster,
-        "The archive belongs to another cluster, or to a successor of this one. A cluster that is new to it uploads nothing.",
+        "The archive belongs to another cluster, or to a successor of this one. If this cluster has never written to it, it uploads nothing.",
         "if this cluster lacks data that it should have, run `quorate recover`; otherwise give it another path in --archive";
     ARCHIVE_STOPPED = "archive_stopped", Degraded, Cluster,
         "The archive has writes that the cluster has lost. To protect them, the cluster uploads and deletes nothing.",
