@@ -288,6 +288,7 @@ impl KeeperState {
             disk: self.disk(),
             lineage: self.home.settings().map(|settings| settings.lineage).unwrap_or_default(),
             servers: self.servers(record.as_ref()),
+            configured: self.roles.configured.iter().take(SERVERS_MAX).cloned().collect(),
             is_unused: record.as_ref().is_some_and(is_unused),
         }
     }

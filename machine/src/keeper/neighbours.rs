@@ -17,23 +17,25 @@ const COPY: &str = "copy";
 /// The time between two calls of a cluster of one machine to the other machines in its list.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Machines that start together answer each other within this time.
-const STARTING_FOR: Duration = Duration::from_secs(10);
-
 impl KeeperState {
     /// Calls other machines only if the address has changed, or if a cluster of one has a longer list.
     pub(super) async fn check_neighbours(&self) -> Result<(), Error> {
         self.check_no_original().await?;
-        self.check_no_other_cluster().await
+        self.check_no_other_cluster(|_| true).await
     }
 
     /// Returns once a listed machine, which was silent at the start, turns out to belong to another cluster.
     pub(super) async fn wait_for_other_cluster(&self) -> Error {
+        // An outdated list must not stop a running machine, so the other one must expect this one too.
+        let expects_us = |Identity { servers, configured, .. }: &Identity| {
+            let expected = if servers.len() == 1 { configured } else { servers };
+            expected.iter().any(|at| self.is_own(at))
+        };
         while self.roles.configured.iter().any(|at| !self.is_own(at))
             && self.lone_record().is_some()
         {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            if let Err(error) = self.check_no_other_cluster().await {
+            if let Err(error) = self.check_no_other_cluster(expects_us).await {
                 return error;
             }
         }
@@ -63,8 +65,8 @@ impl KeeperState {
         drop(quorate_disk::replace(&self.home.dir, COPY, format!("{name}{address}").as_bytes()));
         Err(Error::Config(format!(
             "{dir} is a copy of the data of the machine at {address}, which has run since, so the cluster would lose \
-             writes. Start this machine with an empty directory. To move that machine, stop it, and copy its data into an \
-             empty directory. To make another cluster from the copy, pass it to `quorate recover --from`",
+             writes. Start this machine with an empty directory. To move that machine, stop it, move its data into an \
+             empty directory, and delete the original. To make another cluster from the copy, pass it to `quorate recover --from`",
             dir = self.home.dir.display()
         )))
     }
@@ -81,20 +83,22 @@ impl KeeperState {
     }
 
     /// A directory from a trial would serve its own keys at the address of one of the listed machines.
-    async fn check_no_other_cluster(&self) -> Result<(), Error> {
+    async fn check_no_other_cluster(
+        &self,
+        counts: impl Fn(&Identity) -> bool,
+    ) -> Result<(), Error> {
         let record = self.lone_record();
         let Some(state) = record.as_ref().and_then(Record::state) else { return Ok(()) };
-        // An outdated list must not stop a running machine, so later the other cluster must expect this one too.
-        let is_starting = self.started.elapsed() < STARTING_FOR;
-        let is_rival = |Identity { disk, lineage, servers, .. }: &Identity| {
+        let is_rival = |Identity { disk, lineage, .. }: &Identity| {
             ![ClusterId::default(), state.cluster].contains(&disk.cluster)
                 && !lineage.succeeds(state.cluster)
                 && !state.settings.lineage.succeeds(disk.cluster)
-                && (is_starting || servers.iter().any(|at| self.is_own(at)))
         };
         let listed = self.roles.configured.iter().filter(|at| !self.is_own(at));
         let found = identify_all(Vec::from_iter(listed.cloned()), &self.credentials).await;
-        let Some((address, _)) = found.iter().find(|(_, it)| is_rival(it)) else { return Ok(()) };
+        let Some((address, _)) = found.iter().find(|(_, it)| is_rival(it) && counts(it)) else {
+            return Ok(());
+        };
         Err(Error::Config(format!(
             "{dir} has a cluster of its own, but {address} in --cluster belongs to another one. To keep this cluster, \
              remove {address} from --cluster. To join the other, move the directory aside; only it has what was written \

@@ -143,6 +143,29 @@ fn a_former_trial_does_not_start_beside_the_cluster_in_its_list() {
 }
 
 #[test]
+fn two_clusters_of_one_do_not_keep_serving_one_list() {
+    let mut fleet = Fleet::new(2);
+    let addresses = fleet.addresses.clone();
+    for (machine, own) in addresses.iter().enumerate() {
+        let data = fleet.data(machine).display().to_string();
+        fleet.start_command(
+            machine,
+            &mut quorate(fleet.dir(), &["serve", "--listen", own, "--data", &data]),
+        );
+        fleet.run_ok(&["write", "k", "v", "--server", own]);
+        fleet.kill(machine);
+    }
+    // Neither sees the other at its start.
+    fleet.start(0, 2, &[]);
+    fleet.run_ok(&["read", "k", "--server", &addresses[0]]);
+    fleet.signal(0, Signal::STOP);
+    fleet.start(1, 2, &[]);
+    fleet.run_ok(&["read", "k", "--server", &addresses[1]]);
+    fleet.signal(0, Signal::CONT);
+    wait_until("one stops", || fleet.has_ended(0) || fleet.has_ended(1));
+}
+
+#[test]
 fn a_copy_that_has_met_its_original_never_starts() {
     let mut fleet = Fleet::founded(3);
     let own = free_address();

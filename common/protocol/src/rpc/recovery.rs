@@ -74,6 +74,9 @@ pub struct Identity {
     /// The servers of the process's cluster, as far as it knows.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub servers: Vec<String>,
+    /// The servers in the process's configuration.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub configured: Vec<String>,
     /// Whether this is a server with a registry that has had no leader, or in which no node has ever registered.
     pub is_unused: bool,
 }
