@@ -64,7 +64,8 @@ impl Protocol for Http {
 
     fn describe(request: &Request<Incoming>) -> Head {
         let path = request.uri().path();
-        let is_renewal = path.starts_with("/v1/leases/") && path.ends_with("/renew");
+        let is_renewal_or_release = path.starts_with("/v1/leases/")
+            && (path.ends_with("/renew") || request.method() == Method::DELETE);
         // With each renewal, the holder of a lock checks that nobody has broken it.
         let is_lock_check = request.method() == Method::GET
             && path == "/v1/kv"
@@ -72,7 +73,7 @@ impl Protocol for Http {
                 .uri()
                 .query()
                 .is_some_and(|it| it.starts_with("key=locks/") || it.starts_with("key=locks%2F"));
-        let is_urgent = is_renewal || is_lock_check || health::is_probe(path);
+        let is_urgent = is_renewal_or_release || is_lock_check || health::is_probe(path);
         let header = request.headers().get(AUTHORIZATION);
         Head {
             credentials: header.map_or(Credentials::Certificate, |it| {

@@ -18,8 +18,9 @@
 //! The table is also full if its handshakes, or its connections, have [grown](Slot::grow_by) too much. The owner with the most
 //! growth then loses its largest, and an idle one first.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+mod by_owner;
+
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,6 +32,7 @@ use futures::task::AtomicWaker;
 use quorate_protocol::access::Principal;
 use quorate_protocol::finding::{Finding, kinds};
 
+use self::by_owner::{SlotsByOwner, Weighted};
 use super::audit::{self, Origin};
 use super::budget::Budget;
 use super::limits::{PortKind, TableLimits, limits, open_files_max};
@@ -49,6 +51,9 @@ const SEARCHED_MAX: usize = 64;
 
 /// An administrator is served from the place of its handshake for this long, before it displaces anybody.
 const COMMAND_TIME: Duration = Duration::from_secs(10);
+
+/// The unplaced connections that have made an urgent request count as a port of their own, so a flood leaves them a share.
+const URGENT: &str = "urgent";
 
 /// A refusal is reported for this long.
 const REPORTED_FOR: Duration = Duration::from_secs(60);
@@ -227,6 +232,10 @@ impl State {
         self.handshakes.entry(kind.name).or_default()
     }
 
+    fn remove_handshake(&mut self, id: SlotId) -> Option<Weighted> {
+        self.handshakes.values_mut().find_map(|port| port.remove(id))
+    }
+
     fn handshake_count(&self) -> usize {
         self.handshakes.values().map(|it| it.weight).sum()
     }
@@ -298,7 +307,7 @@ impl State {
             }
             return Ok(LoginCount::Later);
         }
-        if !self.handshakes_of(occupant.kind).slots.contains_key(&id) {
+        if !self.handshakes.values().any(|port| port.slots.contains_key(&id)) {
             return Err(Full);
         }
         let charge = self.limits.charge(occupant.kind);
@@ -311,7 +320,7 @@ impl State {
                 return Err(full);
             }
         }
-        self.handshakes_of(occupant.kind).remove(id);
+        self.remove_handshake(id);
         self.connections.insert(owner, id, (Arc::clone(occupant), charge));
         self.reclaim();
         self.named.extend(occupant.name.get().map(|name| (*name, id)));
@@ -357,7 +366,7 @@ impl State {
 
     fn limit_growth(&mut self) {
         for port in self.handshakes.values_mut() {
-            // Only the connections of one port can grow.
+            // Only the connections of one port can grow, and the urgent ones.
             port.limit_growth(self.limits.handshake_growth_bytes);
         }
         self.connections.limit_growth(self.limits.connection_growth_bytes);
@@ -415,7 +424,17 @@ impl Slot {
     /// administrator.
     pub fn admit(&self, who: &Principal, is_urgent: bool) -> Result<LoginCount, Full> {
         match self.log_in(who) {
-            Err(Full) if is_urgent || is_administrator(who) => Ok(LoginCount::Unplaced),
+            Err(Full) if is_urgent => {
+                for (table, id) in &self.places {
+                    let mut state = table.0.lock();
+                    if let Some(handshake) = state.remove_handshake(*id) {
+                        let owner = Owner::of(who, self.occupant.source());
+                        state.handshakes.entry(URGENT).or_default().insert(owner, *id, handshake);
+                    }
+                }
+                Ok(LoginCount::Unplaced)
+            }
+            Err(Full) if is_administrator(who) => Ok(LoginCount::Unplaced),
             placed => placed,
         }
     }
@@ -482,7 +501,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         for (table, id) in &self.places {
             let mut state = table.0.lock();
-            state.handshakes_of(self.occupant.kind).remove(*id);
+            state.remove_handshake(*id);
             state.connections.remove(*id);
             if let Some(name) =
                 self.occupant.name.get().filter(|it| state.named.get(it) == Some(id))
@@ -509,103 +528,6 @@ impl Rivals {
         let unread = |id| Some((handshakes.occupant(id).unread.get()?.held(), id));
         if let Some((1.., id)) = handshakes.ids_of(&self.source).filter_map(unread).max() {
             handshakes.evict(id);
-        }
-    }
-}
-
-/// An occupant and its weight.
-type Weighted = (Arc<Occupant>, usize);
-
-/// Slots, grouped by their owner.
-#[derive(Debug, Default)]
-struct SlotsByOwner {
-    slots: BTreeMap<SlotId, (Owner, Weighted)>,
-    weight: usize,
-    /// The weight of the ports that have a reserve.
-    reserved_weight: usize,
-    /// The slots of each owner and their weight. Contains no empty sets.
-    of_owner: BTreeMap<Owner, (BTreeSet<SlotId>, usize)>,
-    /// For each owner, the weight of its slots and its oldest slot.
-    ranking: BTreeSet<(usize, Reverse<SlotId>)>,
-}
-
-impl SlotsByOwner {
-    fn share(&self, owner: &Owner) -> usize {
-        self.of_owner.get(owner).map_or(0, |(_, weight)| *weight)
-    }
-
-    /// Returns the slots of an owner, the oldest first.
-    fn ids_of(&self, owner: &Owner) -> impl DoubleEndedIterator<Item = SlotId> + Clone {
-        self.of_owner.get(owner).into_iter().flat_map(|(ids, _)| ids).copied()
-    }
-
-    fn occupant(&self, id: SlotId) -> &Occupant {
-        let (_, (occupant, _)) = &self.slots[&id];
-        occupant
-    }
-
-    /// Returns the owner with the largest share, and that share.
-    fn largest(&self) -> Option<(&Owner, usize)> {
-        self.ranking.last().map(|(weight, Reverse(id))| (&self.slots[id].0, *weight))
-    }
-
-    /// Chooses one of an owner's oldest slots, and an idle one first.
-    fn loser(&self, owner: &Owner, may_go: impl Fn(&Occupant) -> bool + Copy) -> Option<SlotId> {
-        let oldest = self.ids_of(owner).take(SEARCHED_MAX);
-        let mut candidates = oldest.filter(|id| may_go(self.occupant(*id)));
-        candidates.clone().find(|id| self.occupant(*id).is_idle()).or_else(|| candidates.next())
-    }
-
-    fn limit_growth(&mut self, bytes_max: usize) {
-        while self.slots.values().map(|(_, (it, _))| it.growth_bytes()).sum::<usize>() > bytes_max {
-            let growth = |id: &SlotId| self.occupant(*id).growth_bytes();
-            let shares = self.of_owner.values().map(|(ids, _)| ids);
-            let share = shares.max_by_key(|ids| ids.iter().map(growth).sum::<usize>());
-            let grown = share.into_iter().flatten().copied().filter(|id| growth(id) > 0);
-            let id = grown.max_by_key(|id| (self.occupant(*id).is_idle(), growth(id)));
-            let id = id.expect("the sum is not zero");
-            let why = "closed a connection: the connections of its port hold too much memory";
-            audit::refusal(&self.occupant(id).origin, &Principal::Unauthenticated, why);
-            self.evict(id);
-        }
-    }
-
-    fn insert(&mut self, owner: Owner, id: SlotId, (occupant, weight): Weighted) {
-        self.change(owner.clone(), |ids, share| {
-            assert!(ids.insert(id));
-            *share += weight;
-        });
-        self.weight += weight;
-        self.reserved_weight += occupant.reserved(weight);
-        self.slots.insert(id, (owner, (occupant, weight)));
-    }
-
-    fn evict(&mut self, id: SlotId) {
-        self.remove(id).expect("the slot was just chosen").0.evict();
-    }
-
-    fn remove(&mut self, id: SlotId) -> Option<Weighted> {
-        let (owner, (occupant, weight)) = self.slots.remove(&id)?;
-        self.change(owner, |ids, share| {
-            assert!(ids.remove(&id));
-            *share -= weight;
-        });
-        self.weight -= weight;
-        self.reserved_weight -= occupant.reserved(weight);
-        Some((occupant, weight))
-    }
-
-    /// Changes an owner's slots, and updates the ranking.
-    fn change(&mut self, owner: Owner, change: impl FnOnce(&mut BTreeSet<SlotId>, &mut usize)) {
-        let rank = |ids: &BTreeSet<SlotId>, share| Some((share, Reverse(*ids.first()?)));
-        let (mut ids, mut share) = self.of_owner.remove(&owner).unwrap_or_default();
-        if let Some(before) = rank(&ids, share) {
-            self.ranking.remove(&before);
-        }
-        change(&mut ids, &mut share);
-        if let Some(after) = rank(&ids, share) {
-            self.ranking.insert(after);
-            self.of_owner.insert(owner, (ids, share));
         }
     }
 }

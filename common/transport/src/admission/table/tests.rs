@@ -146,6 +146,21 @@ fn a_full_table_keeps_its_crowd_and_serves_only_urgent_requests_and_root() {
 }
 
 #[test]
+fn a_flood_at_a_full_table_leaves_the_renewals_their_connections() {
+    let table = table(10, 100);
+    let _crowd = Vec::from_iter((0..100).map(|it| connect(&table, &format!("u{it}")).unwrap()));
+    let holders = [(); 4].map(|()| dial(&table, &NATIVE_PORT));
+    for slot in &holders {
+        assert_eq!(slot.admit(&user("app"), true), Ok(LoginCount::Unplaced));
+    }
+    let late = Instant::now() + 99 * GRACE;
+    let _flood = Vec::from_iter(
+        (0..50).map(|it| table.take(at(&format!("10.1.0.{it}")), &NATIVE_PORT, late)),
+    );
+    assert_eq!(evicted(&holders), [0; 0]);
+}
+
+#[test]
 fn devices_leave_the_reserve_to_native_clients() {
     let limits = TableLimits::new(9, 100);
     let table = Arc::new(Table::new(TableLimits {
