@@ -182,6 +182,10 @@ class Machines:
             if request.is_wait and isinstance(error, httpx.ReadTimeout):
                 raise StillWaiting from None
             raise from_transport(error) from None
+        except (KeyboardInterrupt, SystemExit):
+            # The interrupted connection may be half used, and the release of a lock probably comes next.
+            self._pools.pop(os.getpid(), None)
+            raise
         finally:
             self._in_flight.discard(message)
             if self._is_closed:
