@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn each_problem_has_one_finding() {
         type Change = fn(&mut NodeStatus, &mut Facts);
-        let table: [(Change, &str); 20] = [
+        let table: [(Change, &str); 21] = [
             (
                 |_, facts| {
                     (facts.disk_free_bytes, facts.log_write_us) = (Some(1 << 40), Some(1_000));

@@ -477,7 +477,7 @@ fn a_backup_of_a_rolled_back_shard_replaces_no_good_one() {
     std::fs::create_dir(cluster.dir().join("backups")).unwrap();
     // The other shard's revision must not be the bound.
     let write = |cluster: &Cluster, keys: std::ops::Range<u32>| {
-        keys.for_each(|it| drop(ok(cluster, &format!("write 2/{it} v"))))
+        keys.for_each(|it| drop(ok(cluster, &format!("write 2/{it} v"))));
     };
     write(&cluster, 0..10);
     restart_after(&mut cluster, 2, "cp -a data-0 earlier");

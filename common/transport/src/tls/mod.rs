@@ -13,6 +13,7 @@
 //! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request,
 //! and their open connections end at the next read or write.
 
+mod issuer;
 mod revocations;
 pub(crate) mod record_stream;
 pub(crate) mod session;
@@ -172,42 +173,6 @@ impl Tls {
             loaded,
             revocations: Arc::default(),
         }))
-    }
-
-    /// Returns whether our authority has signed a certificate of the chain in a file. All authorities of `quorate certs`
-    /// have the same name.
-    #[must_use]
-    pub fn is_issuer_of(&self, file: &Path) -> bool {
-        use webpki::Error::{CertExpired, InvalidSignatureForPublicKey, UnknownIssuer};
-        let Some(authority) = self.current().authority.clone() else { return false };
-        let chain = certificates(file).unwrap_or_default();
-        let parsed =
-            Vec::from_iter(chain.iter().filter_map(|it| webpki::EndEntityCert::try_from(it).ok()));
-        let is_named = |it: &webpki::EndEntityCert<'_>| {
-            authority.roots.iter().any(|root| *root.subject == *it.issuer())
-        };
-        let is_signed = |it: &webpki::EndEntityCert<'_>| {
-            let algorithms = provider().signature_verification_algorithms.all;
-            let usage = webpki::KeyUsage::client_auth();
-            let verify = |time| {
-                it.verify_for_usage(
-                    algorithms,
-                    &authority.roots,
-                    &chain[1..],
-                    time,
-                    usage,
-                    None,
-                    None,
-                )
-            };
-            // A renewal has the serial of the expired certificate.
-            let path = match verify(UnixTime::now()) {
-                Err(CertExpired { not_after, .. }) => verify(not_after),
-                path => path,
-            };
-            !matches!(path, Err(InvalidSignatureForPublicKey | UnknownIssuer))
-        };
-        parsed.iter().any(is_named) && parsed.first().is_some_and(is_signed)
     }
 
     /// Creates a configuration without a certificate authority. `client` and `server` verify the peers themselves.
