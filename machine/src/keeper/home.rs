@@ -70,6 +70,12 @@ impl Home {
         if self.layout == Layout::Machine { self.dir.join("server") } else { self.dir.clone() }
     }
 
+    /// Returns whether another process runs in this directory.
+    pub(super) fn is_in_use(&self) -> bool {
+        let locks = [self.node_dir().join("lock"), self.server_dir().join("server.lock")];
+        locks.iter().flat_map(File::open).any(|file| matches!(quorate_disk::lock(&file), Ok(false)))
+    }
+
     fn retired_dir(&self) -> PathBuf {
         self.dir.join(RETIRED)
     }

@@ -55,6 +55,10 @@ impl KeeperState {
     /// A copy looks like a machine that has moved, so the others would accept it in place of the original. It stays marked,
     /// because a service manager restarts it until the original happens to be down.
     async fn check_no_original(&self) -> Result<(), Error> {
+        // This is the original itself. Its server or node will refuse to open it twice.
+        if self.home.is_in_use() {
+            return Ok(());
+        }
         let name = format!("{} ", self.home.disk().name());
         let file = self.home.dir.join(COPY);
         let marked =

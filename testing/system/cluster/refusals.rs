@@ -119,12 +119,14 @@ fn an_unusable_directory_is_reported_and_left_alone() {
         // Use a directory below `/proc`, where not even root can write.
         assert_exit(&exit_of(node(&cluster, Path::new("/proc/quorate"))).await, 2, &["cannot use"]);
 
-        // The identity file of another node.
+        // The identity file of another node. While that node runs, the directory would count as its copy.
         cluster.stop(second).await;
+        cluster.stop(first).await;
         let mine = std::fs::read(dirs[1].join("node")).unwrap();
         std::fs::copy(dirs[0].join("node"), dirs[1].join("node")).unwrap();
         assert_exit(&exit_of(node(&cluster, &dirs[1])).await, 2, &["belongs to disk"]);
         std::fs::write(dirs[1].join("node"), mine).unwrap();
+        cluster.restart(first).await;
         cluster.restart(second).await;
         cluster.settled(&members).await;
         cluster.end();
