@@ -136,6 +136,13 @@ impl Health {
         let lacks_servers = !absent_servers.is_empty() && self.spare_servers() == 0;
         let lacks_nodes = !absent_nodes.is_empty() && spare_nodes == 0;
         if !lacks_servers && !lacks_nodes {
+            if let Some(node) =
+                self.cannot_reach_servers().iter().next().filter(|_| self.spare_nodes(view) == 0)
+            {
+                return Some(format!(
+                    "{node} cannot reach the servers: until that is fixed, the cluster tolerates no further failure"
+                ));
+            }
             if spare_nodes > 0 {
                 return None;
             }
