@@ -6,7 +6,7 @@ use quorate_harness::{Fleet, quorate};
 
 use super::recovery::wait_for_value;
 use super::secured::{Secured, assert_fails};
-use crate::sites::observers::Observer;
+use crate::sites::observers::{Observer, signal};
 
 /// A machine, and an observer that has the key `k`.
 fn observed() -> (Fleet, Observer) {
@@ -48,10 +48,13 @@ fn an_observer_follows_no_other_cluster() {
 #[test]
 fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
     let (mut fleet, mut observer) = observed();
+    // `init` would refuse while the observer calls.
+    signal(observer.pid(), "STOP");
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
     fleet.run_ok(&["init"]);
+    signal(observer.pid(), "CONT");
     assert_complains(&mut observer, "belongs to cluster", "ours");
     assert_eq!(fleet.run(&["read", "k"]).status.code(), Some(1));
 }
