@@ -15,6 +15,9 @@
 //! * An owner with less than a sixteenth of the table displaces the newest connection of one with more. So a client that
 //!   comes and goes takes the same place each time. An administrator's short command displaces nobody.
 //!
+//! Native clients have a reserve beyond the table's limit. A client without a place can still make urgent requests, and
+//! then counts among the handshakes, as one more port.
+//!
 //! The table is also full if its handshakes, or its connections, have [grown](Slot::grow_by) too much. The owner with the most
 //! growth then loses its largest, and an idle one first.
 
