@@ -57,6 +57,16 @@ impl SlotsByOwner {
         candidates.clone().find(|id| self.occupant(*id).is_idle()).or_else(|| candidates.next())
     }
 
+    /// Chooses the slot that the newest quarter, or the newest [`SEARCHED_MAX`], has pushed out. It passes over busy slots,
+    /// and over owners with less than `share`.
+    pub(super) fn recent_loser(&self, share: usize) -> Option<SlotId> {
+        let recent = (self.slots.len() / 4).min(SEARCHED_MAX);
+        let newest = self.slots.iter().rev().take(4 * SEARCHED_MAX);
+        let mut rivals =
+            newest.filter(|(_, (owner, (it, _)))| it.is_idle() && self.share(owner) >= share);
+        rivals.nth(recent.checked_sub(1)?).map(|(id, _)| *id)
+    }
+
     pub(super) fn limit_growth(&mut self, bytes_max: usize) {
         while self.slots.values().map(|(_, (it, _))| it.growth_bytes()).sum::<usize>() > bytes_max {
             let growth = |id: &SlotId| self.occupant(*id).growth_bytes();

@@ -6,7 +6,8 @@
 //!
 //! If more slow clients arrive than fit, and each evicted the oldest, no handshake would last long enough to finish. A
 //! handshake within its port's [grace](PortKind::grace) is therefore evicted only if that makes the shares more even.
-//! Otherwise the new connection is closed.
+//! Otherwise the newest handshakes make way for each other, and the older ones keep their places. A fast client, such as a
+//! health check, finishes before it is pushed out.
 //!
 //! After its login, a connection is charged to its user. A full table refuses new logins, because evicting one client for
 //! the next would disconnect a whole crowd in turn. There are two exceptions:
@@ -275,7 +276,8 @@ impl State {
         let fullest = others.max_by_key(|(_, it)| it.weight).map(|(name, _)| *name);
         let port = self.handshakes.entry(fullest.unwrap_or(new.kind.name)).or_default();
         let (owner, most) = port.largest().ok_or(Full)?;
-        let evens_shares = fullest.is_some() || port.share(&Owner::Source(new.source())) + 1 < most;
+        let own_share = port.share(&Owner::Source(new.source()));
+        let evens_shares = fullest.is_some() || own_share + 1 < most;
         let is_young =
             |it: &Occupant| self.limits.has_grace && new.accepted < it.accepted + it.kind.grace;
         let may_go = |it: &Occupant| {
@@ -283,7 +285,7 @@ impl State {
                 || !is_young(it)
                 || (it.was_refused.load(Ordering::Relaxed) && it.is_idle())
         };
-        let loser = port.loser(owner, may_go);
+        let loser = port.loser(owner, may_go).or_else(|| port.recent_loser(own_share));
         let origin = loser.map_or(&new.origin, |id| &port.occupant(id).origin);
         let why = "rejected a connection: too many handshakes are in progress";
         audit::refusal(origin, &Principal::Unauthenticated, why);

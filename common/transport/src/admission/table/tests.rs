@@ -87,6 +87,32 @@ fn a_crowd_that_does_not_fit_lets_its_first_handshakes_finish() {
 }
 
 #[test]
+fn a_fast_client_gets_through_a_crowd_of_slow_ones() {
+    for addresses in [1, 100] {
+        let (table, now) = (table(40, 0), Instant::now());
+        let take = |it| table.take(at(&format!("10.0.0.{}", it % addresses)), &HTTP_PORT, now);
+        let mut crowd = Vec::from_iter((0..50).flat_map(take));
+        let check = take(50).unwrap();
+        crowd.extend((51..60).flat_map(take));
+        assert!(!check.is_evicted());
+        check.begin_requests(1);
+        crowd.extend((60..99).flat_map(take));
+        assert!(!check.is_evicted());
+        assert_eq!(evicted(&crowd[..29]), [0; 0], "the first ones can still finish");
+    }
+}
+
+#[test]
+fn a_flood_pushes_out_only_its_own_handshakes() {
+    let (table, now) = (table(40, 0), Instant::now());
+    let take = |ip| table.take(at(ip), &HTTP_PORT, now).unwrap();
+    let mut flood = Vec::from_iter((0..39).map(|_| take("10.0.0.1")));
+    let neighbour = take("10.0.0.2");
+    flood.extend((0..99).map(|_| take("10.0.0.1")));
+    assert!(!neighbour.is_evicted());
+}
+
+#[test]
 fn a_crowd_of_slow_devices_leaves_handshakes_to_the_other_ports() {
     let table = table(4, 0);
     let now = Instant::now();
