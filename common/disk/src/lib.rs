@@ -60,6 +60,14 @@ pub struct DirectoryOwner {
     pub lock: &'static str,
 }
 
+impl DirectoryOwner {
+    /// Returns whether a running process has claimed `dir`.
+    #[must_use]
+    pub fn runs_in(self, dir: &Path) -> bool {
+        File::open(dir.join(self.lock)).is_ok_and(|file| matches!(lock(&file), Ok(false)))
+    }
+}
+
 /// The folder of a data directory that holds the data which a recovery has set aside.
 pub const RETIRED: &str = "retired";
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use quorate_disk::RETIRED;
 use quorate_node::shell::offline::{self, DataFiles as _, LocalFiles, SavedState};
-use quorate_node::shell::{free_bytes, saved_news};
+use quorate_node::shell::{NODE, free_bytes, saved_news};
 use quorate_protocol::access::encode;
 use quorate_protocol::exact;
 use quorate_protocol::ids::ClusterId;
@@ -72,8 +72,7 @@ impl Home {
 
     /// Returns whether another process runs in this directory.
     pub(super) fn is_in_use(&self) -> bool {
-        let locks = [self.node_dir().join("lock"), self.server_dir().join("server.lock")];
-        locks.iter().flat_map(File::open).any(|file| matches!(quorate_disk::lock(&file), Ok(false)))
+        NODE.runs_in(&self.node_dir()) || state_file::OWNER.runs_in(&self.server_dir())
     }
 
     fn retired_dir(&self) -> PathBuf {

@@ -45,7 +45,8 @@ pub enum DirectoryError {
     Unreadable { file: PathBuf, why: String },
 }
 
-pub(super) const NODE: DirectoryOwner = DirectoryOwner { role: "node", file: "node", lock: "lock" };
+/// The files by which a node claims its directory.
+pub const NODE: DirectoryOwner = DirectoryOwner { role: "node", file: "node", lock: "lock" };
 
 pub(super) const OBSERVER: DirectoryOwner =
     DirectoryOwner { role: "observer", file: "observer", lock: "lock" };

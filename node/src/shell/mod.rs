@@ -75,7 +75,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
 
 use self::clients::{ClientCall, ReplyTo};
-use self::directory::{DataDirectory, NODE};
+use self::directory::DataDirectory;
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
 use self::job_thread::JobThread;
@@ -88,7 +88,7 @@ use crate::driver::{
     self, CallId, CallPurpose, Driver, InitialState, LogJob, Output, PART_BYTES, Request, Response,
 };
 
-pub use self::directory::{DirectoryError, check_release, saved_news};
+pub use self::directory::{DirectoryError, NODE, check_release, saved_news};
 pub use self::meter::free_bytes;
 pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;

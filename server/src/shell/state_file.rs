@@ -23,7 +23,8 @@ use quorate_protocol::since::{
 
 use crate::member::record::Record;
 
-const OWNER: DirectoryOwner =
+/// The files by which a server claims its directory.
+pub const OWNER: DirectoryOwner =
     DirectoryOwner { role: "server", file: "server.state", lock: "server.lock" };
 
 const MAGIC: &[u8; 8] = b"QUORREG\n";
