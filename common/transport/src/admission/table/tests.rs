@@ -118,10 +118,11 @@ fn a_crowd_of_slow_devices_leaves_handshakes_to_the_other_ports() {
     let now = Instant::now();
     let devices =
         ["1::1", "2::1", "3::1", "4::1"].map(|ip| table.take(at(ip), &DEVICE_PORT, now).unwrap());
-    assert!(table.take(at("5::1"), &DEVICE_PORT, now + 9 * GRACE).is_err());
+    let _late = table.take(at("5::1"), &DEVICE_PORT, now + 9 * GRACE).unwrap();
+    assert_eq!(evicted(&devices), [3], "only the newest makes way for another device");
     let peers = [(); 3].map(|()| table.take(at("6::1"), &NATIVE_PORT, now));
     assert_eq!(peers.each_ref().map(Result::is_ok), [true, true, false]);
-    assert_eq!(evicted(&devices), [0, 1]);
+    assert_eq!(evicted(&devices), [0, 1, 3]);
 }
 
 #[test]
