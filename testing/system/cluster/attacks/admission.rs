@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::{join_all, select_all, try_join_all};
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::{Command as Change, Delete, Operation, Put, Range, Txn};
 use quorate_client::{Client, LeaseId};
@@ -306,7 +306,12 @@ fn idle_connections_of_one_address_do_not_evict_a_slow_client_at_another() {
             for _ in 0..2 * super::pool_size() {
                 idle.push(connect(address, FOE).await.unwrap());
             }
-            assert!(matches!(idle.last_mut().unwrap().read(&mut [0]).await, Ok(0) | Err(_)));
+            // The newest connection is served, which also shows that the machine has accepted all the others.
+            let mut newest = idle.pop().unwrap();
+            newest.write_all(ask).await.unwrap();
+            assert!(newest.read(&mut [0; 4_096]).await.unwrap() > 0, "{address}");
+            let closed = select_all(idle.iter_mut().map(|it| Box::pin(it.read_u8())));
+            assert!(timeout(SHORT_TIMEOUT, closed).await.unwrap().0.is_err(), "{address}");
             slow.write_all(ask).await.unwrap();
             assert!(slow.read(&mut [0; 4_096]).await.unwrap() > 0, "{address}");
         }
