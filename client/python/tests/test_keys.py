@@ -4,12 +4,14 @@ import os
 import re
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import httpx
 import pytest
 from cluster import PASSWORD, URLS, Cluster, wait_until
 
 from quorate import Client, ConditionFailed, Forbidden, Invalid, NotFound, Unauthenticated
+from quorate.data import now
 
 
 def test_the_readme_works_as_written(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,6 +124,19 @@ def test_an_ended_token_is_replaced_also_in_a_watch(cluster: Cluster, db: Client
     cluster.root("user", "passwd", "shop-1")
     db.write("shop/k", "v")
     assert next(changes).value == "v"
+
+
+def test_a_valid_token_is_kept_if_no_machine_issues_a_new_one(db: Client) -> None:
+    def refuse_tokens(pool: httpx.Client, request: httpx.Request, *, stream: bool) -> httpx.Response:
+        if request.url.path == "/v1/token":
+            raise httpx.ConnectError("the machine is full")
+        return send(pool, request, stream=stream)
+
+    db.write("shop/k", "v")
+    send, machines = httpx.Client.send, db._machines
+    machines._token = (machines._token[0], now())
+    with mock.patch.object(httpx.Client, "send", refuse_tokens):
+        assert db.read("shop/k")
 
 
 def test_a_given_token_is_used_until_it_expires(cluster: Cluster) -> None:

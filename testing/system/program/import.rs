@@ -437,3 +437,25 @@ fn a_lease_that_has_ended_since_the_rehearsal_ends_in_the_copy() {
     assert_eq!(both.new.ok("get a z --sort-by CREATE"), "leader\na\nfollower\nb\n");
     assert!(!both.new.ok("lease list").contains(&lease));
 }
+
+#[test]
+fn a_lease_that_a_rehearsal_has_given_to_root_loses_its_owner() {
+    let both = Move::start();
+    both.old.ok(&format!("put leader a --lease {}", both.old.grant(600)));
+    let password = "qd-0123456789abcdef0123456789abcdef";
+    for line in [&format!("user add root:{password}"), "user grant-role root root", "auth enable"] {
+        both.new.ok(line);
+    }
+    let as_root = |args: &[&str]| {
+        let login = [("QUORATE_USER", "root"), ("QUORATE_PASSWORD", password)];
+        both.fleet.command(args).envs(login).output().unwrap()
+    };
+    let has_owner = || stdout(&as_root(&["lease", "list", "--json"])).contains(r#""owner":"root""#);
+    let rehearsal = as_root(&["import", "--from-etcd", &both.address]);
+    assert_ends(&rehearsal, 0, &["quorate auth disable"]);
+    assert!(has_owner());
+    assert_ends(&as_root(&["auth", "disable"]), 0, &[]);
+    assert_ends(&both.import(&["--overwrite"]), 0, &[]);
+    assert!(!has_owner());
+    assert_eq!(both.new.contents(), b"leader\na\n");
+}

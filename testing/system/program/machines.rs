@@ -1,5 +1,7 @@
 //! Tests the README's guarantees about losing machines, and `quorate machine`.
 
+use std::io;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -245,6 +247,23 @@ fn machines_that_run_with_empty_disks_are_not_reported_as_down() {
             said.contains("docs/runbooks/recover.md") && !is_wrong
         });
     }
+}
+
+#[test]
+fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
+    let fleet = Fleet::founded(1);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let crowded = listener.local_addr().unwrap().to_string();
+    let machine = fleet.addresses[0].clone();
+    std::thread::spawn(move || {
+        for client in listener.incoming().skip(3) {
+            let ends = Arc::new([client.unwrap(), TcpStream::connect(&machine).unwrap()]);
+            for (ends, from) in [(ends.clone(), 0), (ends, 1)] {
+                std::thread::spawn(move || io::copy(&mut &ends[from], &mut &ends[1 - from]));
+            }
+        }
+    });
+    fleet.run_ok(&["status", "--server", &crowded]);
 }
 
 #[test]
