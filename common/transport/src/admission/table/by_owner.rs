@@ -61,10 +61,9 @@ impl SlotsByOwner {
     /// and over owners with less than `share`.
     pub(super) fn recent_loser(&self, share: usize) -> Option<SlotId> {
         let recent = (self.slots.len() / 4).min(SEARCHED_MAX);
-        let newest = self.slots.iter().rev().take(4 * SEARCHED_MAX);
-        let mut rivals =
-            newest.filter(|(_, (owner, (it, _)))| it.is_idle() && self.share(owner) >= share);
-        rivals.nth(recent.checked_sub(1)?).map(|(id, _)| *id)
+        let mut older = self.slots.iter().rev().take(4 * SEARCHED_MAX).skip(recent.checked_sub(1)?);
+        let found = older.find(|(_, (owner, (it, _)))| it.is_idle() && self.share(owner) >= share);
+        found.map(|(id, _)| *id)
     }
 
     pub(super) fn limit_growth(&mut self, bytes_max: usize) {

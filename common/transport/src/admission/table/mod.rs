@@ -5,9 +5,9 @@
 //! flood from one address therefore harms only that address.
 //!
 //! If more slow clients arrive than fit, and each evicted the oldest, no handshake would last long enough to finish. A
-//! handshake within its port's [grace](PortKind::grace) is therefore evicted only if that makes the shares more even.
-//! Otherwise the newest handshakes make way for each other, and the older ones keep their places. A fast client, such as a
-//! health check, finishes before it is pushed out.
+//! handshake within its port's [grace](PortKind::grace) therefore keeps its place, while the newest handshakes of the
+//! largest shares make way for each other. A fast client, such as a health check, finishes before it is pushed out. If
+//! none of those can go, an older one is evicted only if that makes the shares more even.
 //!
 //! After its login, a connection is charged to its user. A full table refuses new logins, because evicting one client for
 //! the next would disconnect a whole crowd in turn. There are two exceptions:
@@ -276,16 +276,15 @@ impl State {
         let fullest = others.max_by_key(|(_, it)| it.weight).map(|(name, _)| *name);
         let port = self.handshakes.entry(fullest.unwrap_or(new.kind.name)).or_default();
         let (owner, most) = port.largest().ok_or(Full)?;
-        let own_share = port.share(&Owner::Source(new.source()));
-        let evens_shares = fullest.is_some() || own_share + 1 < most;
+        let evens_shares = fullest.is_some() || port.share(&Owner::Source(new.source())) + 1 < most;
         let is_young =
             |it: &Occupant| self.limits.has_grace && new.accepted < it.accepted + it.kind.grace;
         let may_go = |it: &Occupant| {
-            evens_shares
-                || !is_young(it)
-                || (it.was_refused.load(Ordering::Relaxed) && it.is_idle())
+            !is_young(it) || (it.was_refused.load(Ordering::Relaxed) && it.is_idle())
         };
-        let loser = port.loser(owner, may_go).or_else(|| port.recent_loser(own_share));
+        // The shares of a crowd's addresses differ by chance, so evening them must not cost the oldest handshakes.
+        let loser = port.loser(owner, may_go).or_else(|| port.recent_loser(most.div_ceil(2)));
+        let loser = loser.or_else(|| port.loser(owner, |_| evens_shares));
         let origin = loser.map_or(&new.origin, |id| &port.occupant(id).origin);
         let why = "rejected a connection: too many handshakes are in progress";
         audit::refusal(origin, &Principal::Unauthenticated, why);

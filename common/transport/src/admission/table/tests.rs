@@ -37,14 +37,14 @@ fn evicted(taken: &[Slot]) -> Vec<usize> {
 }
 
 #[test]
-fn the_source_with_the_most_handshakes_loses_its_oldest() {
+fn the_source_with_the_most_handshakes_loses_its_oldest_after_the_grace() {
     let table = table(4, 0);
     let now = Instant::now();
     let take = |ip| table.take(at(ip), &NATIVE_PORT, now).unwrap();
     let taken = ["10.0.0.1", "1::1", "1::2", "1::3", "10.0.0.2"].map(take);
-    assert_eq!(evicted(&taken), [1]);
+    assert_eq!(evicted(&taken), [3]);
     let _later = table.take(at("1::4"), &NATIVE_PORT, now + GRACE).unwrap();
-    assert_eq!(evicted(&taken), [1, 2]);
+    assert_eq!(evicted(&taken), [1, 3]);
 }
 
 #[test]
@@ -103,6 +103,26 @@ fn a_fast_client_gets_through_a_crowd_of_slow_ones() {
 }
 
 #[test]
+fn a_crowd_from_several_addresses_or_ports_does_not_starve_itself() {
+    // Each client needs as long as 600 others take to arrive, so at best a third can finish.
+    for (addresses, ports) in [(1, 1), (2, 1), (10, 1), (50, 1), (250, 1), (1, 2), (10, 2)] {
+        let (table, start) = (table(200, 0), Instant::now());
+        let (mut crowd, mut finished) = (std::collections::VecDeque::new(), 0);
+        for number in 0..6_000_u32 {
+            let hash = u64::from(number).pow(2).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+            let kind = [&HTTP_PORT, &NATIVE_PORT][(hash / addresses % ports) as usize];
+            let now = start + GRACE * number / 800;
+            let slot = table.take(at(&format!("10.0.0.{}", hash % addresses)), kind, now);
+            crowd.push_back(slot.expect("a health check would be refused too"));
+            if crowd.len() > 600 && crowd.pop_front().is_some_and(|it| !it.is_evicted()) {
+                finished += 1;
+            }
+        }
+        assert!(finished > 900, "{finished} from {addresses} addresses at {ports} ports");
+    }
+}
+
+#[test]
 fn a_flood_pushes_out_only_its_own_handshakes() {
     let (table, now) = (table(40, 0), Instant::now());
     let take = |ip| table.take(at(ip), &HTTP_PORT, now).unwrap();
@@ -118,11 +138,11 @@ fn a_crowd_of_slow_devices_leaves_handshakes_to_the_other_ports() {
     let now = Instant::now();
     let devices =
         ["1::1", "2::1", "3::1", "4::1"].map(|ip| table.take(at(ip), &DEVICE_PORT, now).unwrap());
-    let _late = table.take(at("5::1"), &DEVICE_PORT, now + 9 * GRACE).unwrap();
+    let late = table.take(at("5::1"), &DEVICE_PORT, now + 9 * GRACE).unwrap();
     assert_eq!(evicted(&devices), [3], "only the newest makes way for another device");
     let peers = [(); 3].map(|()| table.take(at("6::1"), &NATIVE_PORT, now));
     assert_eq!(peers.each_ref().map(Result::is_ok), [true, true, false]);
-    assert_eq!(evicted(&devices), [0, 1, 3]);
+    assert_eq!((evicted(&devices), late.is_evicted()), (vec![0, 3], true));
 }
 
 #[test]
