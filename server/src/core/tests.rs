@@ -599,5 +599,5 @@ fn the_status_does_not_claim_that_a_replaced_disk_still_has_its_data() {
     let script = "cluster 3\nregister d address=\"b:1\"\nregister e address=\"c:1\"\nwait 60000\nstatus\n---\n";
     let output = goldenscript::generate(&mut Runner::new(), script).unwrap();
     assert!(output.contains("bring back n2 and n3 with their original disks"), "{output}");
-    assert!(!output.contains("n3 with the existing data"), "{output}");
+    assert!(!output.contains("n3 are running"), "{output}");
 }

@@ -129,7 +129,12 @@ impl Core {
         let stopped = away.filter(|node| !replaced.contains(node));
         let mut steps = Vec::new();
         if !stopped.is_empty() {
-            steps.push(format!("restart {} with the existing data", names(&stopped)));
+            // A node that runs without the servers may still serve, but cannot start again.
+            let (is, it) = if stopped.len() == 1 { ("is", "it") } else { ("are", "them") };
+            steps.push(format!(
+                "if {} {is} running, check the network to the servers; otherwise start {it} with the existing data",
+                names(&stopped)
+            ));
         }
         if !replaced.is_empty() {
             let disks =

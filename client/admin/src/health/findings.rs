@@ -149,10 +149,10 @@ impl Health {
 
     /// Reports the running machine that takes part in the most broken links between nodes.
     fn cut_off(&self) -> Option<Finding> {
-        if let Some(node) = self.cannot_reach_servers().iter().next() {
-            let what = format!(
-                "{node} is running, but its calls to the servers fail, so it cannot take part in an election"
-            );
+        let lost = listed(self.cannot_reach_servers().iter().map(|node| node.to_string()));
+        if !lost.is_empty() {
+            let what =
+                format!("{lost} cannot call the servers, and so cannot take part in an election");
             return Some(kinds::MACHINE_CUT_OFF.found(what));
         }
         let running =

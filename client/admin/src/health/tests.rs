@@ -244,12 +244,10 @@ fn a_node_that_has_lost_the_servers_is_reported_and_is_no_spare() {
     let mut nodes = roles.map(|(id, role)| node(id, role, Some(view(3, 1)), 9));
     nodes[1].status.as_mut().unwrap().has_lost_servers = true;
     let findings = health(Some(view(3, 1)), None, nodes.to_vec()).findings(None);
-    assert!(
-        findings
-            .iter()
-            .any(|it| it.what.starts_with("n2 is running, but its calls to the servers fail"))
-    );
     assert!(findings.iter().any(|it| it.code == "no_spare"), "{findings:?}");
+    nodes[2].status.as_mut().unwrap().has_lost_servers = true;
+    let findings = health(Some(view(3, 1)), None, nodes.to_vec()).findings(None);
+    assert!(findings.iter().any(|it| it.what.starts_with("n2 and n3 cannot call the servers")));
 }
 
 #[test]
