@@ -175,6 +175,11 @@ impl Process {
             Err(Error::Fault(Fault::Failed { error, .. })) if error.is::<Restart>() => {
                 Err(Error::Restart(bound))
             }
+            Err(Error::Fault(Fault::Failed { error, .. }))
+                if matches!(error.downcast_ref(), Some(Error::Config(_))) =>
+            {
+                Err(Error::config(error))
+            }
             ended => ended?,
         }
     }

@@ -11,8 +11,10 @@ use quorate_transport::dial::keeper::identify_all;
 
 use super::KeeperState;
 
-/// The file that marks a copy. It has the name of the data, and the address of the original.
+/// The files that remember a refusal, because a service manager restarts the machine until the other one happens to be down.
+/// Each has the name of the data, and the address of the other machine.
 const COPY: &str = "copy";
+const RIVAL: &str = "rival";
 
 /// The time between two calls of a cluster of one machine to the other machines in its list.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,21 +54,25 @@ impl KeeperState {
         self.home.record().filter(|it| !it.is_empty() && is_alone(it))
     }
 
-    /// A copy looks like a machine that has moved, so the others would accept it in place of the original. It stays marked,
-    /// because a service manager restarts it until the original happens to be down.
+    /// Returns the address in one of the files that remember a refusal.
+    fn marked(&self, file: &str) -> Option<String> {
+        let text = fs::read_to_string(self.home.dir.join(file)).ok()?;
+        Some(text.strip_prefix(&format!("{} ", self.home.disk().name()))?.to_owned())
+    }
+
+    fn mark(&self, file: &str, address: &str) {
+        let text = format!("{} {address}", self.home.disk().name());
+        // If this fails, the next start asks the other machine again.
+        drop(quorate_disk::replace(&self.home.dir, file, text.as_bytes()));
+    }
+
+    /// A copy looks like a machine that has moved, so the others would accept it in place of the original.
     async fn check_no_original(&self) -> Result<(), Error> {
-        // This is the original itself. Its server or node will refuse to open it twice.
-        if self.home.is_in_use() {
-            return Ok(());
-        }
-        let name = format!("{} ", self.home.disk().name());
-        let file = self.home.dir.join(COPY);
-        let marked =
-            fs::read_to_string(&file).ok().and_then(|it| Some(it.strip_prefix(&name)?.to_owned()));
+        let marked = self.marked(COPY);
         let original = if marked.is_some() { marked } else { self.find_original().await };
-        let Some(address) = original else { return Ok(()) };
-        // If this fails, the next start asks the original again.
-        drop(quorate_disk::replace(&self.home.dir, COPY, format!("{name}{address}").as_bytes()));
+        // If the directory is in use by now, it is the original itself. Its server or node will refuse to open it twice.
+        let Some(address) = original.filter(|_| !self.home.is_in_use()) else { return Ok(()) };
+        self.mark(COPY, &address);
         Err(Error::Config(format!(
             "{dir} is a copy of the data of the machine at {address}, which has run since, so the cluster would lose \
              writes. Start this machine with an empty directory. To move that machine, stop it, move its data into an \
@@ -100,13 +106,20 @@ impl KeeperState {
         };
         let listed = self.roles.configured.iter().filter(|at| !self.is_own(at));
         let found = identify_all(Vec::from_iter(listed.cloned()), &self.credentials).await;
-        let Some((address, _)) = found.iter().find(|(_, it)| is_rival(it) && counts(it)) else {
+        let is_silent = |at: &String| {
+            self.roles.configured.contains(at) && found.iter().all(|(other, _)| other != at)
+        };
+        let rival = found.iter().find(|(_, it)| is_rival(it) && counts(it));
+        let rival = rival.map(|(at, _)| at.clone());
+        let Some(address) = rival.or_else(|| self.marked(RIVAL).filter(is_silent)) else {
+            drop(fs::remove_file(self.home.dir.join(RIVAL)));
             return Ok(());
         };
+        self.mark(RIVAL, &address);
         Err(Error::Config(format!(
             "{dir} has a cluster of its own, but {address} in --cluster belongs to another one. To keep this cluster, \
-             remove {address} from --cluster. To join the other, move the directory aside; only it has what was written \
-             to this machine",
+             remove {address} from --cluster, and this machine from the list of {address}. To join the other, move the \
+             directory aside; only it has what was written to this machine",
             dir = self.home.dir.display()
         )))
     }

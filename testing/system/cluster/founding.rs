@@ -1,6 +1,7 @@
 //! `quorate init`, and machines that wait for it.
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
 use std::process::{Command, Output};
 
 use quorate_harness::attacks::web;
@@ -130,16 +131,15 @@ fn a_former_trial_does_not_start_beside_the_cluster_in_its_list() {
     fleet
         .start_command(0, &mut quorate(fleet.dir(), &["serve", "--listen", &own, "--data", &data]));
     fleet.run_ok(&["write", "k", "of the trial", "--server", &own]);
-    fleet.kill(0);
-    fleet.start(0, 3, &[]);
-    wait_until("it refuses", || fleet.has_ended(0));
-    assert!(fleet.log(0).contains("has a cluster of its own"), "{}", fleet.log(0));
-
-    (1..3).for_each(|machine| fleet.kill(machine));
+    (0..3).for_each(|machine| fleet.kill(machine));
     fleet.start(0, 3, &[]);
     fleet.run_ok(&["read", "k", "--server", &fleet.addresses[0]]);
     fleet.start(1, 3, &[]);
     wait_until("it stops once the cluster is back", || fleet.has_ended(0));
+
+    fleet.start(0, 3, &[]);
+    wait_until("it refuses to start", || fleet.has_ended(0));
+    assert!(fleet.log(0).contains("has a cluster of its own"), "{}", fleet.log(0));
 }
 
 #[test]
@@ -163,6 +163,17 @@ fn two_clusters_of_one_do_not_keep_serving_one_list() {
     fleet.run_ok(&["read", "k", "--server", &addresses[1]]);
     fleet.signal(0, Signal::CONT);
     wait_until("one stops", || fleet.has_ended(0) || fleet.has_ended(1));
+    let refused = usize::from(!fleet.has_ended(0));
+    assert!(!fleet.log(refused).contains("report the bug"), "{}", fleet.log(refused));
+    fleet.kill(1 - refused);
+    fleet.start(refused, 2, &[]);
+    wait_until("it still refuses while the other is down", || fleet.has_ended(refused));
+    // The refusal ends once the other machine has given up its cluster.
+    fleet.wipe(1 - refused);
+    fleet.start(1 - refused, 2, &[]);
+    wait_until("the other is empty", || TcpStream::connect(&addresses[1 - refused]).is_ok());
+    fleet.start(refused, 2, &[]);
+    fleet.run_ok(&["read", "k", "--server", &addresses[refused]]);
 }
 
 #[test]
