@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from unittest import mock
 
+import httpx
 import pytest
 from cluster import URLS, Cluster, wait_until
 
@@ -160,6 +161,32 @@ def test_an_interrupt_anywhere_in_a_request_hangs_nothing(db: Client) -> None:
         thread.start()
         thread.join(20)
         assert at in survived
+
+
+def test_closing_repeats_an_interrupted_release(cluster: Cluster, db: Client) -> None:
+    with cluster.client() as holder:
+        lock = holder.lock("shop/job", ttl=60)
+        with mock.patch.object(httpx.Client, "send", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            lock.unlock()
+    db.lock("shop/job", wait=0).unlock()
+
+
+def test_an_interrupt_leaves_other_threads_no_held_lock_or_broken_connection(db: Client) -> None:
+    def hook(frame: FrameType, event: str, _: object) -> None:
+        if event == "c_return" and frame.f_code.co_name == "extract_cookies":
+            raise KeyboardInterrupt
+
+    pool = db._machines._pool()
+    with contextlib.suppress(KeyboardInterrupt):
+        sys.setprofile(hook)
+        db.read("shop/mode")
+    sys.setprofile(None)
+    other = threading.Thread(target=pool.get, args=[f"{URLS[0]}/healthz"], daemon=True)
+    other.start()
+    other.join(20)
+    assert not other.is_alive()
+    with mock.patch.object(httpx.Client, "send", side_effect=AssertionError), pytest.raises(OutcomeUnknown):
+        db.write("shop/mode", "on")
 
 
 def test_an_operator_can_take_a_lock_away(cluster: Cluster, db: Client) -> None:

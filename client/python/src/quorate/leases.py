@@ -61,11 +61,15 @@ class Lease:
     def _revoke_within(self, timeout: float) -> None:
         if self not in self._living or self._pid != os.getpid():
             return
-        self._living.discard(self)
         try:
+            self._living.discard(self)
             self._machines.send(self._request("DELETE", f"leases/{self.id}", timeout))
         except Error as error:
             log.warning("cannot revoke the lease %s, so it will expire: %s", self.id, error)
+        except (KeyboardInterrupt, SystemExit):
+            # Closing the client tries again.
+            self._living.add(self)
+            raise
 
     def __enter__(self) -> "Lease":
         return self

@@ -12,8 +12,10 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from http.cookiejar import CookieJar
 from typing import Any
 
+import h11
 import httpx
 
 from .data import Json, in_url, now
@@ -182,6 +184,8 @@ class Machines:
             if request.is_wait and isinstance(error, httpx.ReadTimeout):
                 raise StillWaiting from None
             raise from_transport(error) from None
+        except (h11.ProtocolError, AssertionError) as error:
+            raise OutcomeUnknown(f"an interrupt in another thread has left the connection broken: {error}") from None
         except (KeyboardInterrupt, SystemExit):
             # The interrupted connection may be half used, and the release of a lock probably comes next.
             self._pools.pop(os.getpid(), None)
@@ -199,7 +203,14 @@ class Machines:
 
     def _new_pool(self) -> httpx.Client:
         limits = httpx.Limits(max_connections=None, max_keepalive_connections=64)
-        return httpx.Client(verify=self._tls, limits=limits, trust_env=False)
+        return httpx.Client(verify=self._tls, limits=limits, trust_env=False, cookies=NoCookies())
+
+
+class NoCookies(CookieJar):
+    """An interrupt can leave the lock of an ordinary jar held, and the other threads would wait for it forever."""
+
+    def extract_cookies(self, response: object, request: object) -> None:
+        pass
 
 
 class Untrusted(Unavailable):
