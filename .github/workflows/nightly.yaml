@@ -24,7 +24,7 @@ jobs:
   long:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       # Docker's storage does not work on the container's own overlay file system.
       volumes: ["/var/lib/docker"]

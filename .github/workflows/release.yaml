@@ -39,7 +39,7 @@ jobs:
           environment-name: release
           create-args: kubernetes-helm syft
       - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu nghttp2-client
-      - run: rustup toolchain install 1.95 --component llvm-tools --target aarch64-unknown-linux-gnu && rustup default 1.95
+      - run: rustup toolchain install 1.100 --component llvm-tools --target aarch64-unknown-linux-gnu && rustup default 1.100
       - run: deploy/publish build
         shell: bash -el {0}
       - uses: actions/attest-build-provenance@e8998f949152b193b063cb0ec769d69d929409be # v2.4.0

@@ -150,7 +150,7 @@ impl Place {
             return self.read_files(credentials).await;
         };
         let running = survey(address, credentials).await?;
-        let applied = Some(running.applied.revision).filter(|_| running.disk.name() == *data);
+        let applied = (running.disk.name() == *data).then_some(running.applied.revision);
         let deadline = Instant::now() + SAVE_TIMEOUT;
         loop {
             let saved = self.read_files(credentials).await?;

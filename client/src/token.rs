@@ -70,7 +70,7 @@ impl From<&Token> for entry::Token {
 // The wire types can be deserialized only from their own binary encoding, so wrap that encoding in a string.
 impl Serialize for Token {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let bytes = postcard::to_stdvec(&(self.wire, self.commit()));
+        let bytes = postcard::to_vec(&(self.wire, self.commit()));
         let bytes = bytes.expect("encoding into memory cannot fail");
         to.serialize_str(&BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::civil::{DateTime, Time};
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use quorate_cli_io::exit::Failure;
 use quorate_protocol::time;
 use quorate_protocol::units::{self, TIMES};
@@ -64,15 +64,17 @@ fn time_of_day(text: &str) -> Option<Time> {
 
 impl When {
     pub(crate) fn resolve(self) -> Result<time::Timestamp, Failure> {
-        self.ms(&Zoned::now()).map(time::Timestamp).ok_or_else(|| {
+        self.ms(&ZonedDateTime::now()).map(time::Timestamp).ok_or_else(|| {
             Failure::usage("the time is in the future or before 1970; specify a time in the past")
         })
     }
 
     /// Returns the time in milliseconds since 1970, or `None` if it is in the future or before 1970.
-    fn ms(self, now: &Zoned) -> Option<u64> {
+    fn ms(self, now: &ZonedDateTime) -> Option<u64> {
         let latest = now.checked_add(CLOCKS_DIFFER).ok()?;
-        let local = |time: DateTime| Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+        let local = |time: DateTime| {
+            Some(time.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp())
+        };
         let time = match self {
             Self::Ago(span) => now.timestamp().checked_sub(span).ok()?,
             Self::Clock(time) if time <= latest.time() => local(latest.date().to_datetime(time))?,
@@ -95,7 +97,7 @@ mod tests {
     fn meaning(text: &str) -> Option<String> {
         let now: Timestamp = "2030-01-31T13:00:00Z".parse().unwrap();
         let Ok(At::Time(when)) = text.parse() else { panic!("{text}") };
-        let ms = when.ms(&now.to_zoned(TimeZone::fixed(offset(2))))?;
+        let ms = when.ms(&now.to_zoned_datetime(TimeZone::fixed(offset(2))))?;
         Some(Timestamp::from_millisecond(ms.try_into().unwrap()).unwrap().to_string())
     }
 

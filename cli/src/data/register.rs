@@ -119,7 +119,7 @@ impl Registration<'_> {
     /// Keeps the key while the check passes, or always if there is no check.
     async fn follow_check(&mut self) -> Infallible {
         let args::Register { key, check, check_interval: interval, .. } = self.args;
-        let Some(command) = check else { return self.keep().await };
+        let Some(command) = check else { self.keep().await };
         let mut check = Check { command, interval: *interval, next_at: Instant::now() };
         if let Err(why) = check.run().await {
             print_message(&format!(

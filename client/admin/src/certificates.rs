@@ -152,7 +152,7 @@ pub fn renew(
     }
     let also = other_names(directory)?;
     let validity =
-        read_chain(directory)?.first().expect("it was read above").tbs_certificate.validity;
+        *read_chain(directory)?.first().expect("it was read above").tbs_certificate().validity();
     let lasted = validity
         .not_after
         .to_unix_duration()
@@ -169,8 +169,9 @@ pub fn renew(
 /// The identifier of the key that signed the certificate in `directory`, if the certificate includes one.
 fn issuer_key_id(directory: &Path) -> Result<Option<Vec<u8>>, AdminError> {
     let chain = read_chain(directory)?;
-    let extension =
-        chain.first().and_then(|it| it.tbs_certificate.get::<AuthorityKeyIdentifier>().ok()?);
+    let extension = chain
+        .first()
+        .and_then(|it| it.tbs_certificate().get_extension::<AuthorityKeyIdentifier>().ok()?);
     Ok(extension.and_then(|(_, it)| it.key_identifier).map(|id| id.as_bytes().to_vec()))
 }
 
@@ -204,7 +205,8 @@ fn is_reserved(name: &str) -> bool {
 /// listed after the holder's own name.
 fn other_names(directory: &Path) -> Result<Vec<String>, AdminError> {
     let chain = read_chain(directory)?;
-    let names = chain.first().and_then(|it| it.tbs_certificate.get::<SubjectAltName>().ok()?);
+    let names =
+        chain.first().and_then(|it| it.tbs_certificate().get_extension::<SubjectAltName>().ok()?);
     let names = names.into_iter().flat_map(|(_, names)| names.0).filter_map(|name| match name {
         GeneralName::DnsName(name) => Some(name.to_string()).filter(|it| !is_reserved(it)),
         GeneralName::IpAddress(bytes) => {

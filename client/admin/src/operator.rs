@@ -122,7 +122,7 @@ impl Probed {
     fn cluster(&self) -> Option<ClusterId> {
         let cluster = match self {
             // A server without a registry reports a provisional id.
-            Self::Server(status) => Some(status.cluster).filter(|_| !status.nodes.is_empty()),
+            Self::Server(status) => (!status.nodes.is_empty()).then_some(status.cluster),
             Self::Node(Ok(status), _) => status.cluster,
             Self::Node(Err(_), _) | Self::Silent(_) => None,
         };

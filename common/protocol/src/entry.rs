@@ -99,9 +99,8 @@ impl Entry {
     pub fn encode(&self, batch: &mut BytesMut) {
         let start = batch.len();
         batch.put_bytes(0, FRAME_HEADER_BYTES);
-        let mut body = batch.split_off(start + FRAME_HEADER_BYTES).writer();
-        postcard::to_io(self, &mut body).expect("encoding into memory cannot fail");
-        let body = body.into_inner();
+        let mut body = batch.split_off(start + FRAME_HEADER_BYTES);
+        exact::append(self, &mut body).expect("encoding into memory cannot fail");
         assert!(body.len() <= FRAME_BODY_BYTES_MAX, "sizes are checked before ordering");
         let length = u32::try_from(body.len()).expect("bounded above");
         batch[start..start + 4].copy_from_slice(&length.to_le_bytes());

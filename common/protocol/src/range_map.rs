@@ -186,7 +186,7 @@ mod tests {
                 let expected = (from..to).contains(&at).then_some(&array[usize::from(at)]);
                 prop_assert_eq!(found.iter().map(|(_, value)| *value).collect::<Vec<_>>(), Vec::from_iter(expected));
             }
-            prop_assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&map).unwrap()), Ok(map));
+            prop_assert_eq!(postcard::from_bytes(&postcard::to_vec(&map).unwrap()), Ok(map));
         }
     }
 }

@@ -96,13 +96,13 @@ mod tests {
 
     #[test]
     fn an_older_process_neither_gets_nor_sends_a_newer_field() {
-        let old = postcard::to_stdvec(&Old(1, 3)).unwrap();
+        let old = postcard::to_vec(&Old(1, 3)).unwrap();
         with_protocol_version(PROTOCOL_VERSION, || {
-            assert_eq!(postcard::to_stdvec(&New(1, Some(2), 3)).unwrap(), old);
+            assert_eq!(postcard::to_vec(&New(1, Some(2), 3)).unwrap(), old);
             assert_eq!(postcard::from_bytes(&old), Ok(New(1, None, 3)));
         });
         with_protocol_version(NEXT, || {
-            let new = postcard::to_stdvec(&New(1, Some(2), 3)).unwrap();
+            let new = postcard::to_vec(&New(1, Some(2), 3)).unwrap();
             assert_eq!(postcard::from_bytes(&new), Ok(New(1, Some(2), 3)));
         });
     }

@@ -268,7 +268,7 @@ mod tests {
     fn decoded_members_are_sorted_and_distinct() {
         let members: Members = [3, 1, 3, 2].map(NodeId).into_iter().collect();
         assert_eq!(members.to_string(), "{n1 n2 n3}");
-        let sent = postcard::to_stdvec(&vec![3u32, 1, 3, 2]).unwrap();
+        let sent = postcard::to_vec(&vec![3u32, 1, 3, 2]).unwrap();
         assert_eq!(postcard::from_bytes::<Members>(&sent).unwrap(), members);
         assert_eq!(members.without(NodeId(2)).with(NodeId(9)).to_string(), "{n1 n3 n9}");
     }

@@ -35,8 +35,8 @@ const LONG_BYTES: usize = 4 << 10;
 fn checksums(value: &[u8]) -> [u8; 16] {
     let mut checksums = [0; 16];
     let quarters = value.chunks(value.len().div_ceil(4));
-    for (to, quarter) in checksums.chunks_exact_mut(4).zip(quarters) {
-        to.copy_from_slice(&crc32c::crc32c(quarter).to_le_bytes());
+    for (to, quarter) in checksums.as_chunks_mut().0.iter_mut().zip(quarters) {
+        *to = crc32c::crc32c(quarter).to_le_bytes();
     }
     checksums
 }
@@ -361,12 +361,8 @@ impl<'a> Unpacker<'a> {
 
 fn hash_of(key: &[u8], (value, headers): (&[u8], &[u8]), metadata: &Metadata) -> [u64; 2] {
     let Metadata { created, modified, changes, expiry, time, .. } = *metadata;
-    let mut numbers = [0; 40];
-    let all = [created.0, modified.0, changes, expiry.lease.0, time.0];
-    for (to, number) in numbers.chunks_exact_mut(8).zip(all) {
-        to.copy_from_slice(&number.to_le_bytes());
-    }
-    let mut seed = xxh3_64_with_seed(&numbers, xxh3_64(key));
+    let numbers = [created.0, modified.0, changes, expiry.lease.0, time.0].map(u64::to_le_bytes);
+    let mut seed = xxh3_64_with_seed(numbers.as_flattened(), xxh3_64(key));
     if let Some(ttl) = expiry.ttl {
         seed = xxh3_64_with_seed(&ttl.0.to_le_bytes(), seed);
     }
@@ -397,8 +393,8 @@ mod tests {
         );
         let hash: [u64; 2] = [0xde4b_49e0_a60d_4278, 0x1765_faaa_7aef_2cd0];
         let bytes =
-            [&[1, b'v', 0, 7, 7, 1, 5, 3, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
-        assert_eq!(postcard::to_stdvec(&record).unwrap(), bytes);
+            [&[1, b'v', 0, 7, 7, 1, 5, 3, 9][..], &postcard::to_vec(&hash).unwrap()].concat();
+        assert_eq!(postcard::to_vec(&record).unwrap(), bytes);
         let saved = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(Record::load(&"k".into(), &saved, None), record);
     }
@@ -411,8 +407,8 @@ mod tests {
             let at = (Revision(u64::MAX), ChangeSeq(u64::MAX), Timestamp(u64::MAX));
             let record = Record::new(&key, content.clone(), u128::MAX.into(), None, at);
             assert_eq!((record.to_key(), record.to_content()), (key.clone(), content.clone()));
-            let bytes = postcard::to_stdvec(&record).unwrap();
-            assert!(bytes.starts_with(&postcard::to_stdvec(&content).unwrap()));
+            let bytes = postcard::to_vec(&record).unwrap();
+            assert!(bytes.starts_with(&postcard::to_vec(&content).unwrap()));
             assert_eq!(Record::load(&key, &postcard::from_bytes(&bytes).unwrap(), None), record);
             assert!(record.matches_hash() && !record.with_flipped_bit().matches_hash());
         }

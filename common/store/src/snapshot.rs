@@ -13,6 +13,7 @@ use std::sync::Arc;
 use quorate_protocol::command::Range;
 use quorate_protocol::entry::FRAME_HEADER_BYTES;
 use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::exact;
 use quorate_protocol::ids::{ClientId, Fingerprint, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
@@ -126,8 +127,7 @@ impl Part {
     pub fn encode(&self, frames: &mut Vec<u8>) {
         let start = frames.len();
         frames.extend([0; FRAME_HEADER_BYTES]);
-        let body = postcard::to_extend(self, std::mem::take(frames));
-        *frames = body.expect("encoding into memory cannot fail");
+        exact::append(self, frames).expect("encoding into memory cannot fail");
         let length =
             u32::try_from(frames.len() - start - FRAME_HEADER_BYTES).expect("parts are short");
         let checksum = crc32c::crc32c(&frames[start + FRAME_HEADER_BYTES..]);

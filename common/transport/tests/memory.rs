@@ -40,7 +40,7 @@ const LISTS_BYTES_MAX: usize = 8 << 20;
 /// message with one and with two equal elements in the list. If `numbered` is true, the first byte of each element is
 /// replaced by the element's index.
 fn stretched(one: &[u8], two: &[u8], numbered: bool, bytes_max: usize) -> Vec<u8> {
-    let varint = |number: usize| postcard::to_stdvec(&number).unwrap();
+    let varint = |number: usize| postcard::to_vec(&number).unwrap();
     let count_at = one.iter().zip(two).position(|(a, b)| a != b).unwrap();
     assert_eq!((one[count_at], two[count_at]), (1, 2), "the first difference is the list's length");
     let element_bytes = two.len() - one.len();
@@ -67,7 +67,7 @@ fn check<M: Wire>(what: &str, of: impl Fn(usize) -> M) {
 fn check_numbered<M: Wire>(what: &str, numbered: bool, of: impl Fn(usize) -> M) {
     // If `numbered` is true, the two elements differ. That is fine, because `two` is only used to find the position of
     // the list and the size of an element.
-    let [one, two] = [1, 2].map(|count| postcard::to_stdvec(&of(count)).unwrap());
+    let [one, two] = [1, 2].map(|count| postcard::to_vec(&of(count)).unwrap());
     let message = stretched(&one, &two, numbered, FRAME_BYTES_MAX);
     let mut frame = BytesMut::new();
     frame.put_u32_le(u32::try_from(1 + message.len()).unwrap());

@@ -16,7 +16,7 @@ const FIRST: &str = "log-000000000001.seg";
 fn segment(sequence: u64, meta: Meta, last: EntryId, group: &[u8]) -> Vec<u8> {
     let mut file = [&b"QUORLOG\0"[..], &4u32.to_le_bytes(), &[0; 8]].concat();
     let numbers = (1u64, 0u64, 8192u64, sequence);
-    file.extend(postcard::to_stdvec(&(DISK_ID, numbers, meta, last)).unwrap());
+    file.extend(postcard::to_vec(&(DISK_ID, numbers, meta, last)).unwrap());
     file[12] = u8::try_from(file.len() - 20).unwrap();
     seal_header(&mut file);
     file.resize(4096, 0);
@@ -44,7 +44,7 @@ fn group(sequence: u64, items: &[u8], batches: &[u8]) -> Vec<u8> {
 /// The item of an append, and its batch.
 fn append(prev: EntryId, last: EntryId, batch: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let bytes = u32::try_from(batch.len()).unwrap();
-    (postcard::to_stdvec(&(1u8, prev, last, bytes)).unwrap(), batch.to_vec())
+    (postcard::to_vec(&(1u8, prev, last, bytes)).unwrap(), batch.to_vec())
 }
 
 /// Checks that this segment is refused because it breaks this rule.
@@ -78,7 +78,7 @@ fn an_append_of_more_entries_than_bytes() {
 #[test]
 fn an_entry_after_the_highest_index() {
     let prev = EntryId::new(1, u64::MAX);
-    let body = postcard::to_stdvec(&EntryId::new(2, 0)).unwrap();
+    let body = postcard::to_vec(&EntryId::new(2, 0)).unwrap();
     let batch = [&u32::try_from(body.len()).unwrap().to_le_bytes()[..], &[0; 4], &body].concat();
     let (items, batch) = append(prev, EntryId::new(2, 0), &batch);
     let segment = segment(1, Meta::default(), prev, &group(1, &items, &batch));

@@ -127,7 +127,7 @@ pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
 #[must_use]
 pub fn encode(state: &Record) -> Vec<u8> {
     let format = u32::from(PROTOCOL_VERSION_OF_FILES);
-    let body = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || postcard::to_stdvec(state));
+    let body = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || postcard::to_vec(state));
     let body = body.expect("encoding into memory cannot fail");
     assert!(body.len() <= STATE_BYTES_MAX, "registrations are bounded");
     let length = u32::try_from(body.len()).expect("bounded above");

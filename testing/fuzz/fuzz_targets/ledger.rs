@@ -38,8 +38,11 @@ fn handle(event: Event) {
         voted: Voted::default(),
         evidence: Vec::new(),
     };
-    let mut machine =
-        LedgerMachine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
+    let mut machine = LedgerMachine::new(
+        Moment(0),
+        Config { key, file, round_timeout: ROUND_TIMEOUT },
+        recovered,
+    );
     machine.handle(Moment(1), event);
     machine.advance(Moment(1));
     machine.advance(Moment(60_000_000));

@@ -22,10 +22,10 @@ use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_traces::record::EVENT_BYTES_MAX;
 use quorate_traces::{Fields, Stamp};
+use quorate_transport::FrameError;
+use quorate_transport::wire::frame;
 use quorate_transport::wire::trace_context::LoggedMessage;
 use quorate_transport::wire::{Call, Reply, Wire};
-use quorate_transport::wire::frame;
-use quorate_transport::{FrameError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -100,7 +100,7 @@ fn check<M: Wire>(bytes: &[u8]) {
 
 fn check_plain<M: Serialize + DeserializeOwned + Debug + PartialEq>(bytes: &[u8]) {
     if let Ok((found, rest)) = postcard::take_from_bytes::<M>(bytes) {
-        let again = postcard::to_stdvec(&found).expect("into memory");
+        let again = postcard::to_vec(&found).expect("into memory");
         assert_eq!(postcard::from_bytes::<M>(&again).expect("our own"), found);
         assert!(again.len() <= bytes.len() - rest.len());
     }

@@ -15,7 +15,9 @@ use quorate_mqtt::core::{
     Reply, Request,
 };
 use quorate_protocol::access::{Permissions, Principal};
-use quorate_protocol::command::{Lifetime, GetResult, Item, KeyChange, Operation, Range, Target, Txn};
+use quorate_protocol::command::{
+    GetResult, Item, KeyChange, Lifetime, Operation, Range, Target, Txn,
+};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::PermissionsReply;
@@ -40,7 +42,12 @@ impl Gateway {
         let mirror = Mirror::load("mqtt/".to_owned(), &[], revision);
         // The limits are small, so that an input can reach both.
         let log_keep = Millis(20 * STEP_MS);
-        let limits = Limits { log_bytes_max: 4 << 10, log_keep, user_bytes_max: 1 << 20, queued_bytes_max: 64 << 20 };
+        let limits = Limits {
+            log_bytes_max: 4 << 10,
+            log_keep,
+            user_bytes_max: 1 << 20,
+            queued_bytes_max: 64 << 20,
+        };
         let broker = Broker::new(NodeId(1), LeaseId(1), mirror, limits, Counts::default());
         let clock = Clock::default();
         Self { broker, codecs: BTreeMap::new(), clock, items: BTreeMap::new(), revision }
@@ -133,7 +140,8 @@ impl Gateway {
             match operation {
                 Operation::Put(put) => {
                     let value = put.value.unwrap_or_default();
-                    let lease = (put.lifetime != Lifetime::Unchanged).then_some(put.lifetime.lease());
+                    let lease =
+                        (put.lifetime != Lifetime::Unchanged).then_some(put.lifetime.lease());
                     let item = item(&put.key, value, put.headers, lease.unwrap_or(LeaseId(0)));
                     self.items.insert(put.key.clone(), item.clone());
                     note(put.key, Some(item), false);
@@ -183,7 +191,7 @@ fuzz_target!(|data: &[u8]| {
             let version = codec.version();
             let limits = Default::default();
             let subscription_memory = Budget::new(64 << 20).into();
-let hello = Hello { who, address, version, connect, limits, subscription_memory };
+            let hello = Hello { who, address, version, connect, limits, subscription_memory };
             gateway.codecs.insert(id, codec);
             gateway.step(Input::Connected(id, Box::new(hello)));
         } else if let Some(codec) = gateway.codecs.get_mut(&id).filter(|_| is_open) {

@@ -15,8 +15,8 @@ use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
 use quorate_fuzz::machine::{PORTS, exchange};
 use quorate_protocol::ids::ClusterId;
-use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::relay::Member;
+use quorate_transport::wire::hello::HELLO_BYTES;
 use quorate_transport::{Hello, Service};
 
 const TIMEOUT: Duration = Duration::from_millis(20);
@@ -35,7 +35,7 @@ static TRAP: LazyLock<TcpListener> = LazyLock::new(|| {
 });
 
 fn request(member: &[u8]) -> Vec<u8> {
-    let body = [&postcard::to_stdvec(&*CLUSTER).expect("plain data"), member].concat();
+    let body = [&postcard::to_vec(&*CLUSTER).expect("plain data"), member].concat();
     [&(body.len() as u16).to_le_bytes()[..], &body].concat()
 }
 
@@ -45,7 +45,7 @@ fuzz_target!(|data: &[u8]| {
     let trap = Member::Listed(TRAP.local_addr().expect("it is bound").to_string());
     let request = match choice & 3 {
         0 => member.to_vec(),
-        1 => request(&postcard::to_stdvec(&trap).expect("plain data")),
+        1 => request(&postcard::to_vec(&trap).expect("plain data")),
         _ => request(member),
     };
     let hello = Hello::new(Service::Relay, ClusterId::default()).to_bytes();

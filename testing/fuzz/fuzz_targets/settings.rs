@@ -25,6 +25,6 @@ fuzz_target!(|text: &str| {
         let _ = patterns.check_key(&Key::from(text));
         let _ = patterns.check_value(&Value::from(text));
     }
-    let sent = postcard::to_stdvec(&settings).expect("into memory");
+    let sent = postcard::to_vec(&settings).expect("into memory");
     assert_eq!(postcard::from_bytes::<Settings>(&sent).expect("our own"), settings);
 });

@@ -89,7 +89,7 @@ pub fn encode(disk: &TornDisk, fixed: bool) -> Vec<u8> {
         }
     };
     let files: Vec<File> = disk.contents().into_iter().map(file).collect();
-    postcard::to_stdvec(&files).unwrap()
+    postcard::to_vec(&files).unwrap()
 }
 
 /// The bytes without the zeros at their end.

@@ -65,7 +65,7 @@ fn runtime() -> Runtime {
 /// Runs `step` in an endless loop, `at_once` times concurrently. Each call receives a unique number.
 async fn flood(at_once: u64, step: impl AsyncFn(u64)) -> Outcome<()> {
     let lane = async |first: u64| {
-        for round in 0.. {
+        for round in 0..u64::MAX {
             step(first + round * at_once).await;
             sleep(Duration::from_millis(1)).await;
         }

@@ -90,7 +90,7 @@ impl Memory {
 /// The frame of a request with any deadline.
 fn request(id: u64, deadline_ms: u32, body: &impl Serialize) -> Vec<u8> {
     // `wire::Call::Request`, field by field.
-    framed(&postcard::to_stdvec(&(0_u8, id, deadline_ms, body)).unwrap())
+    framed(&postcard::to_vec(&(0_u8, id, deadline_ms, body)).unwrap())
 }
 
 fn framed(payload: &[u8]) -> Vec<u8> {
@@ -170,7 +170,7 @@ impl Attack {
             stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
             self.answered.set(self.answered.get() + 1);
         }
-        let beyond = postcard::to_stdvec(&(0_u8, 1_u64, u64::MAX, body)).unwrap();
+        let beyond = postcard::to_vec(&(0_u8, 1_u64, u64::MAX, body)).unwrap();
         let beyond = [&hello(PROTOCOL_VERSION, service as u8)[..], &framed(&beyond)].concat();
         expect_close(address, "a deadline over 32 bits", &beyond).await;
     }

@@ -74,7 +74,7 @@ impl TlsGateway {
         let mut connect = Box::new(self.connector.connect(name, self.dial(host).await));
         // The runtime cannot report the response during this poll, so only a closed connection ends the handshake.
         let is_closed = futures::poll!(&mut connect).is_ready();
-        Handshake(Some(connect).filter(|_| !is_closed))
+        Handshake((!is_closed).then_some(connect))
     }
 
     async fn connect(&self, host: u8, client_id: &str) -> io::Result<Client> {

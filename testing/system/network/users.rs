@@ -161,7 +161,7 @@ fn number(value: &Value) -> u64 {
 }
 
 async fn write(client: Client, reporter: Reporter) {
-    for count in 1u64.. {
+    for count in 1..u64::MAX {
         client.write(COUNTER, count.to_string()).await.unwrap();
         reporter.progressed();
         sleep(THINK).await;

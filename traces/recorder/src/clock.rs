@@ -337,7 +337,7 @@ mod tests {
 
         #[test]
         fn a_clock_survives_encoding(a in clock()) {
-            let bytes = postcard::to_allocvec(&a).unwrap();
+            let bytes = postcard::to_vec(&a).unwrap();
             prop_assert_eq!(&postcard::from_bytes::<VectorClock>(&bytes).unwrap(), &a);
             let text: VectorClock = serde_json::from_str(&a.to_string()).unwrap();
             prop_assert_eq!(&text, &a);

@@ -133,13 +133,13 @@ mod tests {
     #[test]
     fn the_largest_stamp_is_within_its_limit() {
         let largest = Stamp::of(&host(5), &clock(CLOCK_HOSTS_MAX)).unwrap();
-        let bytes = postcard::to_allocvec(&largest).unwrap();
+        let bytes = postcard::to_vec(&largest).unwrap();
         assert!(bytes.len() <= STAMP_BYTES_MAX);
         assert_eq!(postcard::from_bytes::<Stamp>(&bytes).unwrap(), largest);
 
         let others: std::collections::BTreeMap<_, _> =
             (0..CLOCK_HOSTS_MAX).map(|at| (host(at), 1)).collect();
-        let bytes = postcard::to_allocvec(&("a", 1, others)).unwrap();
+        let bytes = postcard::to_vec(&("a", 1, others)).unwrap();
         assert!(postcard::from_bytes::<Stamp>(&bytes).is_err());
     }
 
@@ -157,7 +157,7 @@ mod tests {
     fn a_sender_with_a_count_of_zero_is_refused() {
         let others = std::collections::BTreeMap::from([("b", 0)]);
         let decode = |count: u64| {
-            let bytes = postcard::to_allocvec(&("a", count, &others)).unwrap();
+            let bytes = postcard::to_vec(&("a", count, &others)).unwrap();
             postcard::from_bytes::<Stamp>(&bytes)
         };
         assert!(decode(0).is_err());

@@ -1,6 +1,6 @@
 //! A `tracing` layer that passes spans and events to the [current] recorder, and disables them while there is none.
 
-use parking_lot::RwLock;
+use parking_lot::RecursiveRwLock;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, span};
@@ -12,7 +12,8 @@ use crate::current;
 use crate::event_layer::EventLayer;
 use crate::record::Recorder;
 
-static LAYERS: RwLock<Option<(SpanLayer<Registry>, EventLayer)>> = RwLock::new(None);
+static LAYERS: RecursiveRwLock<Option<(SpanLayer<Registry>, EventLayer)>> =
+    RecursiveRwLock::new(None);
 
 /// Returns the layer. It records the spans and events whose target begins with `prefix`.
 #[must_use]
@@ -49,25 +50,25 @@ struct Switch;
 
 impl Layer<Registry> for Switch {
     fn on_new_span(&self, attrs: &span::Attributes<'_>, id: &span::Id, cx: Context<'_, Registry>) {
-        if let Some((spans, _)) = &*LAYERS.read_recursive() {
+        if let Some((spans, _)) = &*LAYERS.read() {
             spans.on_new_span(attrs, id, cx);
         }
     }
 
     fn on_record(&self, id: &span::Id, values: &span::Record<'_>, cx: Context<'_, Registry>) {
-        if let Some((spans, _)) = &*LAYERS.read_recursive() {
+        if let Some((spans, _)) = &*LAYERS.read() {
             spans.on_record(id, values, cx);
         }
     }
 
     fn on_close(&self, id: span::Id, cx: Context<'_, Registry>) {
-        if let Some((spans, _)) = &*LAYERS.read_recursive() {
+        if let Some((spans, _)) = &*LAYERS.read() {
             spans.on_close(id, cx);
         }
     }
 
     fn on_event(&self, event: &Event<'_>, cx: Context<'_, Registry>) {
-        if let Some((_, events)) = &*LAYERS.read_recursive() {
+        if let Some((_, events)) = &*LAYERS.read() {
             events.on_event(event, cx);
         }
     }
@@ -78,7 +79,7 @@ struct WhileRecording(&'static str);
 impl WhileRecording {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
         let has_level = metadata.is_span() || *metadata.level() <= Level::DEBUG;
-        has_level && metadata.target().starts_with(self.0) && LAYERS.read_recursive().is_some()
+        has_level && metadata.target().starts_with(self.0) && LAYERS.read().is_some()
     }
 }
 
@@ -92,6 +93,6 @@ impl Filter<Registry> for WhileRecording {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(if LAYERS.read_recursive().is_some() { LevelFilter::TRACE } else { LevelFilter::OFF })
+        Some(if LAYERS.read().is_some() { LevelFilter::TRACE } else { LevelFilter::OFF })
     }
 }

@@ -12,12 +12,15 @@ pub fn local(time: Timestamp) -> String {
     if time == Timestamp(0) {
         return "-".to_owned();
     }
-    exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%.3f%:z").to_string()
+    exact(time)
+        .to_zoned_datetime(TimeZone::system())
+        .strftime("%Y-%m-%dT%H:%M:%S%.3f%:z")
+        .to_string()
 }
 
 /// Like [`local`], without the fraction of a second.
 pub fn to_the_second(time: Timestamp) -> String {
-    exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+    exact(time).to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
 /// Formats a duration for display: `12.3s` below a minute, and whole seconds above, as in `1h29m58s`.

@@ -236,7 +236,7 @@ impl Survey {
             let index = self.add_read(address.clone(), saved, Origin::Files(place));
             let source = &mut self.findings.sources[index];
             source.state = source.state.knowing(survey.applied);
-            source.live = Some(survey.disk.id).filter(|_| !is_observer);
+            source.live = (!is_observer).then_some(survey.disk.id);
         }
         for retired in &survey.retired {
             let (name, place) =

@@ -400,10 +400,10 @@ mod tests {
             ["", "-a", "a-", "..", "a@", "Ann", "a\nforged", "a/b", &"a".repeat(NAME_BYTES_MAX + 1)]
         {
             assert!(name.parse::<Name>().is_err(), "{name}");
-            let encoded = postcard::to_stdvec(&Key::from(name)).unwrap();
+            let encoded = postcard::to_vec(&Key::from(name)).unwrap();
             assert!(postcard::from_bytes::<Name>(&encoded).is_err(), "{name}");
         }
-        let encoded = postcard::to_stdvec(&Name::root()).unwrap();
+        let encoded = postcard::to_vec(&Name::root()).unwrap();
         assert_eq!(postcard::from_bytes(&encoded), Ok(Name::root()));
     }
 

@@ -118,7 +118,7 @@ impl SystemKey {
 /// Encodes a record as the value of a system key.
 #[must_use]
 pub fn encode(record: &impl Serialize) -> Value {
-    postcard::to_stdvec(record).expect("encoding into memory cannot fail").into()
+    postcard::to_vec(record).expect("encoding into memory cannot fail").into()
 }
 
 /// The stored hash of a password. `common/transport/src/password.rs` computes and verifies it.

@@ -18,7 +18,6 @@ mod answer;
 mod shard;
 mod nesting;
 
-use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 pub use crate::range::Range;
@@ -148,9 +147,7 @@ impl Command {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
             Self::Shard(command) => command.bytes(),
             Self::Grant { key, .. } | Self::Revoke { key, .. } => key.as_ref().map_or(0, Key::len),
-            Self::Access(changes) => {
-                postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
-            }
+            Self::Access(changes) => postcard::serialized_size(changes).unwrap_or(usize::MAX),
             _ => 0,
         }
     }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Item;
@@ -204,8 +203,7 @@ impl ShardCommand {
     /// Returns the approximate size of the command.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let encoded =
-            || postcard::serialize_with_flavor(self, Size::default()).unwrap_or(usize::MAX);
+        let encoded = || postcard::serialized_size(self).unwrap_or(usize::MAX);
         self.txn().map_or_else(encoded, Txn::bytes)
     }
 

@@ -11,7 +11,7 @@ fn nested(depth: u32) -> Txn {
 }
 
 fn round_trips(txn: &Txn) -> bool {
-    let bytes = postcard::to_stdvec(txn).unwrap();
+    let bytes = postcard::to_vec(txn).unwrap();
     postcard::from_bytes::<Txn>(&bytes).is_ok_and(|decoded| decoded == *txn)
 }
 

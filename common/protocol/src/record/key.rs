@@ -248,8 +248,8 @@ mod tests {
             prop_assert_eq!(key.as_bytes(), &one[..]);
             prop_assert_eq!(key.cmp(&second), one.cmp(&other));
             prop_assert_eq!(key == second, one == other);
-            let encoded = postcard::to_stdvec(&key).unwrap();
-            prop_assert_eq!(&encoded, &postcard::to_stdvec(&Bytes::from(one)).unwrap());
+            let encoded = postcard::to_vec(&key).unwrap();
+            prop_assert_eq!(&encoded, &postcard::to_vec(&Bytes::from(one)).unwrap());
             prop_assert_eq!(postcard::from_bytes::<Key>(&encoded), Ok(key));
         }
     }

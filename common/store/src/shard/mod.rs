@@ -96,7 +96,7 @@ const PIECE_BYTES: usize = 300;
 
 impl Digest {
     fn of(piece: &impl Serialize) -> Self {
-        let encoded = postcard::to_stdvec(piece).expect("encoding into memory cannot fail");
+        let encoded = postcard::to_vec(piece).expect("encoding into memory cannot fail");
         Self { hash: xxh3_128(&encoded), bytes: encoded.len() + PIECE_BYTES }
     }
 

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard};
-use postcard::ser_flavors::Size;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::EntryId;
@@ -295,7 +294,7 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
                 Queued::Call(request, deadline, caller) => {
                     next_id += 1;
                     callers.insert(next_id, caller);
-                    let encoded = postcard::serialize_with_flavor(&request, Size::default());
+                    let encoded = postcard::serialized_size(&request);
                     let bytes = encoded.unwrap_or_default() + request.overhead();
                     let responder =
                         Responder::new(next_id, (bytes, None), deadline.into_std(), &answers);

@@ -15,7 +15,6 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use futures::{Sink, Stream};
-use postcard::ser_flavors::Size;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -100,7 +99,7 @@ impl<Resp: Serialize> Responder<Resp> {
     pub fn send(mut self, answer: Resp) {
         // Measuring the size is cheap, because it does not read the contents of byte strings. Ignore an error: encoding
         // will fail in the same way, and will report it.
-        let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
+        let bytes = postcard::serialized_size(&answer).unwrap_or_default();
         if bytes <= SHORT_BYTES_MAX {
             self.put(Some(answer), None, false);
         } else if self.answers.has_room() {

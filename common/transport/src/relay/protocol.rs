@@ -194,7 +194,7 @@ fn of_relay(error: ConnectError) -> RelayedError {
 
 /// Encodes a message of this protocol: its length as `u16` LE, and then its postcard encoding.
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
-    let body = postcard::to_stdvec(message).expect("these messages are plain data");
+    let body = postcard::to_vec(message).expect("these messages are plain data");
     // The receiver refuses a message that is too long.
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     [&length.to_le_bytes()[..], &body].concat()
@@ -210,5 +210,6 @@ pub(crate) async fn read<M: DeserializeOwned>(
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
-    postcard::from_bytes(&body).map_err(io::Error::other)
+    postcard::from_bytes(&body)
+        .map_err(|_| io::Error::other("a message of the relay protocol is invalid"))
 }

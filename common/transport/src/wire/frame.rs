@@ -13,6 +13,7 @@ use std::fmt::Display;
 use std::io;
 
 use bytes::{Buf, BufMut, BytesMut};
+use quorate_protocol::exact;
 use quorate_traces::Stamp;
 use quorate_traces::stamp::STAMP_BYTES_MAX;
 use serde::Serialize;
@@ -90,8 +91,8 @@ fn put_message<M: Serialize>(
     message: &M,
     stamp: Option<&Stamp>,
     buffer: &mut BytesMut,
-) -> postcard::Result<()> {
-    match stamp.map(postcard::to_stdvec).transpose()? {
+) -> Result<(), exact::EncodeError> {
+    match stamp.map(postcard::to_vec).transpose()? {
         None => buffer.put_u8(0),
         Some(stamp) => {
             buffer.put_u8(FLAG_STAMPED);
@@ -99,7 +100,7 @@ fn put_message<M: Serialize>(
             buffer.put_slice(&stamp);
         }
     }
-    postcard::to_io(message, buffer.writer()).map(drop)
+    exact::append(message, buffer)
 }
 
 /// Removes and decodes the first frame in `buffer`, if it is complete. `Ok(Err(n))` means that at least `n` more bytes
@@ -181,7 +182,7 @@ fn decode_payload<M: DeserializeOwned>(payload: &[u8]) -> Result<M, FrameError> 
         Ok((_, rest)) => {
             Err(FrameError::bad(format_args!("{} bytes after the message", rest.len())))
         }
-        Err(error) => Err(FrameError::bad(error)),
+        Err(error) => Err(FrameError::bad(format_args!("it cannot be decoded: {error:?}"))),
     }
 }
 

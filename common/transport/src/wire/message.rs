@@ -84,7 +84,7 @@ mod tests {
     impl Traced for bytes::Bytes {}
 
     fn check<M: Wire + std::fmt::Debug + PartialEq>(message: &M, bytes: &[u8]) {
-        assert_eq!(postcard::to_stdvec(message).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(message).unwrap(), bytes);
         assert_eq!(postcard::from_bytes::<M>(bytes).unwrap(), *message);
     }
 

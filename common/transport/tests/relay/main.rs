@@ -70,7 +70,7 @@ async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
 async fn raw_pipe(relay: &Process) -> TcpStream {
     let mut stream = TcpStream::connect(&relay.address).await.unwrap();
     let hello = Hello::new(Service::Relay, ClusterId(0)).to_bytes();
-    let target = postcard::to_stdvec(&(HOME, Member::Beside)).unwrap();
+    let target = postcard::to_vec(&(HOME, Member::Beside)).unwrap();
     let length = u16::try_from(target.len()).unwrap().to_le_bytes();
     stream.write_all(&[&hello[..], &length, &target].concat()).await.unwrap();
     let mut answer = [0; HELLO_BYTES + 3];
@@ -237,8 +237,8 @@ async fn a_relayed_connection_gets_no_peer_service_and_no_second_hop() {
     let relay = node(&Authority::new(false), HOME).await;
     let address: std::net::SocketAddr = relay.address.parse().unwrap();
     let requests = [
-        (Service::Relay, postcard::to_stdvec(&(HOME, Member::Beside)).unwrap()),
-        (Service::Relayed, postcard::to_stdvec(&(address, 64_usize)).unwrap()),
+        (Service::Relay, postcard::to_vec(&(HOME, Member::Beside)).unwrap()),
+        (Service::Relayed, postcard::to_vec(&(address, 64_usize)).unwrap()),
     ];
     for (service, request) in requests {
         let mut pipe = raw_pipe(&relay).await;

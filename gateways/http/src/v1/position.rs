@@ -54,8 +54,7 @@ impl Scope {
     /// revisions, because only their counts depend on it.
     fn checksum(&self, body: &Body) -> [u8; 4] {
         let has_events = self.has_events && !body.unfinished.is_empty();
-        let bytes =
-            postcard::to_stdvec(&(&self.range, has_events, body)).expect("it is plain data");
+        let bytes = postcard::to_vec(&(&self.range, has_events, body)).expect("it is plain data");
         crc32c::crc32c(&bytes).to_le_bytes()
     }
 }
@@ -196,7 +195,7 @@ impl StreamPosition {
             body,
         };
         // The leading letter distinguishes a position from a revision number, and allows for other formats later.
-        format!("p{}", BASE64.encode(postcard::to_stdvec(&encoded).expect("it is plain data")))
+        format!("p{}", BASE64.encode(postcard::to_vec(&encoded).expect("it is plain data")))
     }
 
     pub(super) fn decode(text: &str, scope: Scope) -> Result<Self, Problem> {

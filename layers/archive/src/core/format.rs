@@ -141,7 +141,7 @@ impl Cipher {
     /// Starts to write an object. Also returns its header and its first block.
     pub(super) fn begin(key: &ArchiveKey, name: Name, head: &Head, nonce: Nonce) -> (Self, Bytes) {
         let (mut cipher, mut start) = Self::new(key, name, PROTOCOL_VERSION_OF_FILES, nonce);
-        let head = with_protocol_version(cipher.version, || postcard::to_stdvec(head));
+        let head = with_protocol_version(cipher.version, || postcard::to_vec(head));
         start.put(cipher.seal(&head.expect("encoding into memory cannot fail"), false));
         (cipher, start.into())
     }

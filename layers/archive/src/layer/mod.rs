@@ -237,7 +237,7 @@ impl Task {
                     if Uploader::new(host, &archive, self.options.schedule).run().await
                         == Error::RolledBack
                     {
-                        return std::future::pending().await;
+                        std::future::pending::<!>().await;
                     }
                 }
                 Err(error) => self.monitor.note(Some(Job::Segments), Err(error)),

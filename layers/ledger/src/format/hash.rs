@@ -55,7 +55,7 @@ impl<'de> Deserialize<'de> for Hash {
 
 /// Encodes data into the bytes that are hashed, stored and sent.
 pub fn encode(data: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(data).expect("encoding into memory cannot fail")
+    postcard::to_vec(data).expect("encoding into memory cannot fail")
 }
 
 pub(super) fn to_hex(bytes: &[u8]) -> String {

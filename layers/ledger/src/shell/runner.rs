@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use postcard::ser_flavors::Size;
 use quorate_protocol::time::Moment;
 use quorate_transport::Responder;
 use quorate_transport::sync::Mutex;
@@ -296,7 +295,7 @@ impl Runner {
     }
 
     fn reply(&self, WaitingCall { queue, responder, is_last }: WaitingCall, reply: Reply) {
-        let bytes = postcard::serialize_with_flavor(&reply, Size::default()).unwrap_or_default();
+        let bytes = postcard::serialized_size(&reply).unwrap_or_default();
         self.shared.inbox.charge_reply(queue, bytes);
         match is_last && bytes <= LAST_REPLY_BYTES_MAX {
             true => responder.send_and_close(LedgerResponse::Ask(reply)),

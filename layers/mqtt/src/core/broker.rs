@@ -291,7 +291,7 @@ impl Broker {
                 break;
             }
         }
-        self.changes_through = Some(through).filter(|_| !self.changes.is_empty());
+        self.changes_through = (!self.changes.is_empty()).then_some(through);
         self.shared
             .mirror
             .reach(self.changes.front().map_or(through, |next| before(next.revision)));

@@ -118,7 +118,8 @@ impl Meta {
     pub fn encode(&self) -> Headers {
         let mut bytes = Vec::with_capacity(24);
         bytes.push(HEADERS_TAG);
-        postcard::to_extend(self, bytes).expect("encoding into memory cannot fail").into()
+        exact::append(self, &mut bytes).expect("encoding into memory cannot fail");
+        bytes.into()
     }
 }
 

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use bytestring::ByteString;
 use quorate_protocol::access::{Name, Principal, ROOT, encode};
 use quorate_protocol::command::{Compare, Delete, Operation, Put, Range, Relation, Target};
+use quorate_protocol::exact;
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
@@ -394,9 +395,9 @@ pub struct Lost {
 /// with its node.
 pub(crate) fn encode_logged(message: &Message) -> Value {
     let Content { topic, payload, meta } = &message.content;
-    let bytes = Vec::with_capacity(topic.len() + payload.len() + 48);
-    let encoded = postcard::to_extend(&(message.place, message.time, topic, meta), bytes);
-    let mut bytes = encoded.expect("encoding into memory cannot fail");
+    let mut bytes = Vec::with_capacity(topic.len() + payload.len() + 48);
+    exact::append(&(message.place, message.time, topic, meta), &mut bytes)
+        .expect("encoding into memory cannot fail");
     bytes.extend_from_slice(payload);
     bytes.into()
 }
@@ -419,7 +420,7 @@ mod tests {
     #[test]
     fn a_record_with_a_number_near_overflow_is_ignored() {
         let head_with = |last| {
-            let head = postcard::to_extend(&Head { last, ..Head::default() }, Vec::new()).unwrap();
+            let head = postcard::to_vec(&Head { last, ..Head::default() }).unwrap();
             let item = Item {
                 key: head_key(),
                 value: head.into(),

@@ -12,7 +12,7 @@ use crate::core::{Input, Limits};
 /// Returns the broker's limits. Neither the log nor one user's sessions may take more than a quarter of a store whose
 /// size has been set, because a full store refuses everybody's writes.
 pub(super) fn limits_of(settings: &Settings) -> Limits {
-    let quarter = Some(settings.state_bytes_max / 4).filter(|_| settings.state_bytes_max > 0);
+    let quarter = (settings.state_bytes_max > 0).then_some(settings.state_bytes_max / 4);
     let capped = |bytes: u64| {
         usize::try_from(quarter.map_or(bytes, |it| it.min(bytes))).unwrap_or(usize::MAX / 2)
     };
@@ -31,7 +31,7 @@ pub(super) async fn follow_settings(gateway: &Gateway) -> Infallible {
         let settings = standing.borrow_and_update().settings.clone();
         gateway.input(Input::Limits(limits_of(&settings)));
         if standing.wait_for(|it| it.settings != settings).await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

@@ -94,7 +94,7 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
             // If the revocation fails, the lease expires by itself.
             let _ = lease.revoke().await;
             drop(leaving);
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         tracing::warn!(why, "the MQTT gateway has closed its connections");
         // Revoke the lease, so that the other gateways need not wait for it to expire.

@@ -18,7 +18,7 @@ pub(crate) fn all(seeds: &Seeds) {
         for has_tokens in [false, true] {
             let encode = |(command, index)| {
                 let token = entry(index).token.filter(|_| has_tokens && index > 1);
-                postcard::to_stdvec(&(token, command)).expect("plain data")
+                postcard::to_vec(&(token, command)).expect("plain data")
             };
             let bytes: Vec<u8> = commands.iter().zip(1..).flat_map(encode).collect();
             seeds.put("commands", &format!("{name}-{has_tokens}"), &[&bytes]);

@@ -23,8 +23,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{
-    ClientId, ClusterId, DiskId, Epoch, Index, LeaseId, NodeId, ProcessId,
-    RequestNumber, Revision,
+    ClientId, ClusterId, DiskId, Epoch, Index, LeaseId, NodeId, ProcessId, RequestNumber, Revision,
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;

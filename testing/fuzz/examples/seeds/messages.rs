@@ -39,9 +39,9 @@ use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::Members;
 use quorate_store::Store;
 use quorate_traces::{Host, Stamp, VectorClock};
-use quorate_transport::wire::{Call, Reply, Wire};
+use quorate_transport::Traced;
 use quorate_transport::wire::frame;
-use quorate_transport::{Traced};
+use quorate_transport::wire::{Call, Reply, Wire};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -100,8 +100,13 @@ fn registry_requests(seeds: &Seeds) {
         certificate: Some(SERIAL),
     };
     let evicted: Members = [NodeId(3)].into_iter().collect();
-    let proposal =
-        Proposal { epoch: Epoch(2), coordinator: NodeId(1), members: view().members, stalled: evicted.clone(), evicted };
+    let proposal = Proposal {
+        epoch: Epoch(2),
+        coordinator: NodeId(1),
+        members: view().members,
+        stalled: evicted.clone(),
+        evicted,
+    };
     let report = Report { epoch: Epoch(2), reporter: NodeId(2), vote: NodeId(3) };
     let change = SettingChange { name: "value_bytes_max".to_owned(), value: "65536".to_owned() };
     request(
@@ -170,12 +175,17 @@ pub(crate) fn requests(seeds: &Seeds) {
     let host = Host::new("n1").expect("a name");
     clock.tick(&host);
     let stamp = Stamp::of(&host, &clock).expect("one host");
-    seeds.put("messages", "12-stamp", &[&[12], &postcard::to_stdvec(&stamp).expect("short")]);
+    seeds.put("messages", "12-stamp", &[&[12], &postcard::to_vec(&stamp).expect("short")]);
 }
 
 fn kv_requests(seeds: &Seeds) {
-    let read =
-        Read { txn: Txn::get("k"), level: Level::Linearizable, nearby: true, at_least: Revision(3), shard: None };
+    let read = Read {
+        txn: Txn::get("k"),
+        level: Level::Linearizable,
+        nearby: true,
+        at_least: Revision(3),
+        shard: None,
+    };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
     let watch = Watch {
         range: Range::prefix(&Key::from("k")),
@@ -265,11 +275,7 @@ fn replica_requests(seeds: &Seeds) {
         committed: entry_id(7),
         round: Some(6),
     };
-    let pull = Pull {
-        promise: promise(),
-        after: entry_id(3),
-        bytes_max: 65_536,
-    };
+    let pull = Pull { promise: promise(), after: entry_id(3), bytes_max: 65_536 };
     let order = TransferOrder {
         promise: promise(),
         source: NodeId(2),
@@ -280,9 +286,7 @@ fn replica_requests(seeds: &Seeds) {
         seeds,
         4,
         vec![
-            ReplicaRequest::Prepare {
-                prepare: Prepare { promise: promise() },
-            },
+            ReplicaRequest::Prepare { prepare: Prepare { promise: promise() } },
             ReplicaRequest::Append { append },
             ReplicaRequest::Pull { pull },
             ReplicaRequest::TransferFrom { order },
@@ -460,8 +464,16 @@ fn kv_answers(seeds: &Seeds) {
             KvResponse::Read(found),
             KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator { hint: coordinator() })),
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
-            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome, timing: Default::default() }),
-            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed, timing: Default::default() }),
+            KvResponse::Change(ChangeReply::Applied {
+                entry_id: entry_id(8),
+                answer: outcome,
+                timing: Default::default(),
+            }),
+            KvResponse::Change(ChangeReply::Applied {
+                entry_id: entry_id(8),
+                answer: failed,
+                timing: Default::default(),
+            }),
             KvResponse::Watch(WatchReply::Changes {
                 changes: vec![changed],
                 up_to,

@@ -44,7 +44,7 @@ pub(crate) fn http(seeds: &Seeds) {
 pub(crate) fn relay(seeds: &Seeds) {
     let members = [Member::Node(NodeId(1)), Member::Beside, Member::Listed("host:1".to_owned())];
     for (number, member) in members.iter().enumerate() {
-        let member = postcard::to_stdvec(member).expect("plain data");
+        let member = postcard::to_vec(member).expect("plain data");
         for service in Service::ALL {
             let hello = Hello::new(service, ClusterId::default()).to_bytes();
             let choice = (member.len() as u8) << 2 | 2;

@@ -203,7 +203,7 @@ impl World {
     pub(super) fn measure(&self, content: &impl Serialize) {
         if let Some(traffic) = &mut self.state().traffic {
             traffic.messages += 1;
-            traffic.bytes += postcard::to_stdvec(content).expect("it can be encoded").len() as u64;
+            traffic.bytes += postcard::to_vec(content).expect("it can be encoded").len() as u64;
         }
     }
 

@@ -24,8 +24,8 @@ pub(crate) fn read(dir: &Path) -> BTreeMap<String, Vec<Event>> {
         let text = std::fs::read_to_string(&path).unwrap();
         // `kill -9` can end a write at a page boundary. No other process knows of the events in that write.
         let lines: Vec<&str> = text.rsplit_once('\n').unwrap().0.lines().collect();
-        let event = |pair: &[&str]| event(host, pair[0], pair[1]);
-        logs.insert(host.to_owned(), lines.chunks_exact(2).map(event).collect());
+        let event = |[first, said]: &[&str; 2]| event(host, first, said);
+        logs.insert(host.to_owned(), lines.as_chunks().0.iter().map(event).collect());
     }
     logs
 }

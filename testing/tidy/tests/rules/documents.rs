@@ -111,9 +111,9 @@ fn each_excerpt_of_the_tour_is_in_the_file_that_is_linked_before_it() {
     let tour = fs::read_to_string(root().join("TOUR.md")).unwrap();
     let pieces: Vec<_> = tour.split("```").collect();
     assert!(pieces.len() > 20);
-    for stop in pieces.chunks_exact(2) {
-        let excerpt = stop[1].strip_prefix("rust\n").unwrap();
-        let file = &link.captures_iter(stop[0]).last().unwrap()[1];
+    for [text, excerpt] in pieces.as_chunks().0 {
+        let excerpt = excerpt.strip_prefix("rust\n").unwrap();
+        let file = &link.captures_iter(text).last().unwrap()[1];
         let code = fs::read_to_string(root().join(file)).unwrap();
         assert!(unindented(&code).contains(&unindented(excerpt)), "{file} lacks:\n{excerpt}");
     }

@@ -225,7 +225,7 @@ pub(crate) fn corrupt(scene: &Scene, host: usize, random: u64, way: usize) {
         2 if at < bytes.len() => bytes[at] = (random >> 32) as u8,
         3 if at < bytes.len() && bytes[at].is_ascii_digit() => bytes[at] = b'9',
         4 => bytes.extend_from_within(at..),
-        _ => bytes.splice(at..at, [b'\n']).for_each(drop),
+        _ => bytes.splice(at..at, *b"\n").for_each(drop),
     }
     std::fs::write(path, bytes).unwrap();
 }

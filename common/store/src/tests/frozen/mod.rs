@@ -68,7 +68,7 @@ fn outcome(store: &mut Store, entry: Entry) -> String {
     let result = match store.apply(entry).expect("one slice is enough") {
         ApplyResult::Answer(stored) => match stored.answer {
             Answer::Failed(CommandError::Access(AccessError::Invalid(_))) => "invalid".to_owned(),
-            _ => hex(&postcard::to_stdvec(&stored).unwrap()),
+            _ => hex(&postcard::to_vec(&stored).unwrap()),
         },
         ApplyResult::Expired { now } => format!("expired-{now}"),
         ApplyResult::Outdated => "outdated".to_owned(),
@@ -143,7 +143,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Purge(Purge::Finish { .. }) => vec![28],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
-        Command::Shard(command) => vec![31 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
+        Command::Shard(command) => vec![31 + usize::from(postcard::to_vec(command).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }

@@ -106,17 +106,18 @@ impl Authorities {
     }
 
     fn verify_version_1(&self, old: &Certificate, now: UnixTime) -> Result<(), CertificateError> {
-        let content = &old.tbs_certificate;
-        if now.as_secs() < content.validity.not_before.to_unix_duration().as_secs() {
+        let content = old.tbs_certificate();
+        if now.as_secs() < content.validity().not_before.to_unix_duration().as_secs() {
             return Err(CertificateError::NotValidYet);
         }
-        if now.as_secs() > content.validity.not_after.to_unix_duration().as_secs() {
+        if now.as_secs() > content.validity().not_after.to_unix_duration().as_secs() {
             return Err(CertificateError::Expired);
         }
         let signed = content.to_der().map_err(|_| CertificateError::BadEncoding)?;
-        let signature = old.signature.as_bytes().ok_or(CertificateError::BadEncoding)?;
+        let signature = old.signature().as_bytes().ok_or(CertificateError::BadEncoding)?;
         let mut refusal = CertificateError::UnknownIssuer;
-        for issuer in self.issuers.iter().filter(|it| it.tbs_certificate.subject == content.issuer)
+        for issuer in
+            self.issuers.iter().filter(|it| it.tbs_certificate().subject() == content.issuer())
         {
             if is_signed(&public_key(issuer)?, self.algorithms.all, &signed, signature) {
                 return Ok(());
@@ -195,8 +196,9 @@ pub(super) fn identify_client(
     user_of: fn(&str) -> Name,
 ) -> Result<(Principal, SystemTime), &'static str> {
     let unreadable = |_| "the certificate cannot be parsed";
-    let content = Certificate::from_der(certificate).map_err(unreadable)?.tbs_certificate;
-    let attributes = content.subject.0.iter().flat_map(|part| part.0.iter());
+    let parsed = Certificate::from_der(certificate).map_err(unreadable)?;
+    let content = parsed.tbs_certificate();
+    let attributes = content.subject().iter();
     let names: Vec<_> = attributes.filter(|attribute| attribute.oid == COMMON_NAME).collect();
     let [name] = names[..] else { return Err("the certificate needs exactly one common name") };
     let name = std::str::from_utf8(name.value.value())
@@ -207,24 +209,24 @@ pub(super) fn identify_client(
     }
     // Removing a user revokes the certificates that were issued until then, and reads that time from the serial. The
     // authority's own serial numbers do not contain it, so derive a serial from the start of the validity period.
-    let issued = Timestamp(content.validity.not_before.to_unix_duration().as_millis() as u64);
+    let issued = Timestamp(content.validity().not_before.to_unix_duration().as_millis() as u64);
     let hash = digest(&SHA256, &content.to_der().map_err(unreadable)?);
     let serial = Serial::new(issued, *hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
-    let expires = content.validity.not_after.to_system_time();
+    let expires = content.validity().not_after.to_system_time();
     Ok((Principal::user(user, Proof::Certificate(serial)), expires))
 }
 
 /// Parses a certificate if it has version 1.
 fn version_1(certificate: &CertificateDer<'_>) -> Option<Certificate> {
     let parsed = Certificate::from_der(certificate).ok()?;
-    let content = &parsed.tbs_certificate;
-    (content.version == Version::V1 && content.extensions.is_none()).then_some(parsed)
+    let content = parsed.tbs_certificate();
+    (content.version() == Version::V1 && content.extensions().is_none()).then_some(parsed)
 }
 
 pub(super) fn public_key(
     certificate: &Certificate,
 ) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
-    let key = certificate.tbs_certificate.subject_public_key_info.to_der();
+    let key = certificate.tbs_certificate().subject_public_key_info().to_der();
     key.map(Into::into).map_err(|_| CertificateError::BadEncoding)
 }
 

@@ -308,7 +308,7 @@ impl Loaded {
             authorities,
             programs: TlsAcceptor::from(Arc::new(with_http)),
             devices: TlsAcceptor::from(Arc::new(config)),
-            expires: certificate.tbs_certificate.validity.not_after.to_system_time(),
+            expires: certificate.tbs_certificate().validity().not_after.to_system_time(),
         })
     }
 }
