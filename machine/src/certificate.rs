@@ -1,6 +1,5 @@
 //! Loads the certificate files of a port, and reloads them when they change.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +44,7 @@ pub fn open_certificate(
 }
 
 /// Reloads the files. Logs each change, each new problem, and the expiry of the certificate.
-async fn keep_current(flag: &str, certificate: Arc<PortCertificate>) -> Infallible {
+async fn keep_current(flag: &str, certificate: Arc<PortCertificate>) -> ! {
     let mut logged_error = None;
     let mut was_expired = false;
     loop {

@@ -1,6 +1,5 @@
 //! `lock` and `elect`: run a command while holding a lock, or being the leader.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -176,7 +175,7 @@ async fn hold(
 }
 
 /// Prints the current holder once, if the wait is noticeable. `own` is this process's name in the queue.
-async fn report_wait(client: &Client, name: &str, what: &str, own: &str) -> Infallible {
+async fn report_wait(client: &Client, name: &str, what: &str, own: &str) -> ! {
     tokio::time::sleep(SILENT_WAIT).await;
     if let Ok(Some(holder)) = client.leader(name).await
         && holder.value.as_bytes() != own.as_bytes()

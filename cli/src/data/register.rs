@@ -1,6 +1,5 @@
 //! `register`: keeps a key in the store while a command runs and passes its health check.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
@@ -117,7 +116,7 @@ impl Registration<'_> {
     }
 
     /// Keeps the key while the check passes, or always if there is no check.
-    async fn follow_check(&mut self) -> Infallible {
+    async fn follow_check(&mut self) -> ! {
         let args::Register { key, check, check_interval: interval, .. } = self.args;
         let Some(command) = check else { self.keep().await };
         let mut check = Check { command, interval: *interval, next_at: Instant::now() };
@@ -140,7 +139,7 @@ impl Registration<'_> {
     }
 
     /// Rewrites the key whenever it is missing or has become permanent. Grants a new lease if the old one was lost.
-    async fn keep(&mut self) -> Infallible {
+    async fn keep(&mut self) -> ! {
         // Do not overwrite a key that has a different lease. Another process registered that key, and the two processes
         // would overwrite each other forever.
         let is_lost =

@@ -4,7 +4,6 @@
 //! deleted, either by its owner or with its lease. A client whose key is deleted has left the queue, whether it was
 //! waiting or holding the lock. A write to the holder's key asks the holder to release the lock.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_protocol::command::{
@@ -176,7 +175,7 @@ impl<'a> LockQueue<'a> {
 
     /// Calls the coordinator periodically, on behalf of all waiters in this process. Otherwise each waiter would notice
     /// a dead connection only when its turn comes, and those delays would add up along the queue.
-    async fn check_route(&self, shared: &Mutex<Mirror>, key: &Key) -> Infallible {
+    async fn check_route(&self, shared: &Mutex<Mirror>, key: &Key) -> ! {
         loop {
             sleep(ROUTE_CHECK_INTERVAL).await;
             let now = Instant::now();

@@ -3,14 +3,12 @@
 //! `postcard::from_bytes` ignores trailing bytes. Checksummed data has an exact length, so leftover bytes mean that
 //! another version wrote the data, or that it is damaged.
 
-use std::convert::Infallible;
-
 use bytes::BufMut;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 /// A type that postcard cannot encode, such as a sequence of unknown length.
-pub type EncodeError = postcard::SerializerError<Infallible, Infallible>;
+pub type EncodeError = postcard::SerializerError<!, !>;
 
 /// Appends the encoding of `value`. It copies strings and byte arrays whole, and `postcard::to_extend` byte by byte.
 ///
@@ -24,20 +22,20 @@ struct Appender<'a, B>(&'a mut B);
 
 impl<B: BufMut> Flavor for Appender<'_, B> {
     type Output = ();
-    type PushError = Infallible;
-    type FinalizeError = Infallible;
+    type PushError = !;
+    type FinalizeError = !;
 
-    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
+    fn try_push(&mut self, byte: u8) -> Result<(), !> {
         self.0.put_u8(byte);
         Ok(())
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), !> {
         self.0.put_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> Result<(), Infallible> {
+    fn finalize(self) -> Result<(), !> {
         Ok(())
     }
 }

@@ -1,7 +1,5 @@
 //! All records, in key order, with their fingerprint.
 
-use std::convert::Infallible;
-
 use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::Range;
 use quorate_protocol::exact;
@@ -40,7 +38,7 @@ impl Records {
 
     /// Replaces or deletes the record of a key. Returns the old one.
     pub(crate) fn set(&mut self, key: &Key, after: Option<Record>) -> Option<Record> {
-        let Ok(before) = self.update::<Infallible>(key, |_| Ok(after));
+        let Ok(before) = self.update::<!>(key, |_| Ok(after));
         before
     }
 

@@ -140,7 +140,6 @@ fn split_if_long(leaf: &mut Leaf) -> Option<(Key, Leaf)> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::convert::Infallible;
 
     use proptest::prelude::*;
     use quorate_protocol::command::Expiry;
@@ -173,7 +172,7 @@ mod tests {
             for (first, count, step, is_put) in runs {
                 for key in (first..first + count).step_by(step).map(key) {
                     let Ok(before) =
-                        tree.update::<Infallible>(&key, |_| Ok(is_put.then(|| record(&key))));
+                        tree.update::<!>(&key, |_| Ok(is_put.then(|| record(&key))));
                     let existed = if is_put { !model.insert(key.clone()) } else { model.remove(&key) };
                     prop_assert_eq!(before.is_some(), existed);
                     prop_assert_eq!(tree.get(&key).is_some(), is_put);

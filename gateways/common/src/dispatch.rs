@@ -2,7 +2,6 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,7 +114,7 @@ impl<Encoded: Default> Feed<Encoded> {
     }
 
     /// Polls the node for as long as there are live watches.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         loop {
             while self.lock().index.is_empty() {
                 self.wanted.notified().await;

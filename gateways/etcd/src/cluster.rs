@@ -1,6 +1,5 @@
 //! etcd's cluster membership and maintenance methods.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,7 +57,7 @@ impl EtcdCaller {
 
     /// Refreshes the etcd API ports of the other machines whenever the cluster changes, so that the ports are still
     /// known if the majority is lost.
-    pub(crate) async fn follow_ports(&self) -> Infallible {
+    pub(crate) async fn follow_ports(&self) -> ! {
         let mut standing = self.machine.node.standing();
         loop {
             // The wait cannot fail, because the channel's sender lives as long as `self`.

@@ -1,7 +1,6 @@
 //! HTTP responses. In gRPC, each message is prefixed with its length, and the trailers carry the status. In JSON, the
 //! HTTP status code carries the status.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -154,12 +153,12 @@ pub(crate) enum ResponseBody {
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let frame = match self.get_mut() {
             Self::One(bytes, trailers) => {
                 bytes.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers))

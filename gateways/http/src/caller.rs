@@ -1,6 +1,5 @@
 //! Logs a request in before its body is read, and lets its handler reserve room for the response.
 
-use std::convert::Infallible;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Instant;
@@ -176,9 +175,9 @@ impl HttpCaller {
 }
 
 impl<S: Sync> FromRequestParts<S> for HttpCaller {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(Self::of(&request.extensions))
     }
 }

@@ -1,6 +1,5 @@
 //! The HTTP port's side of [`web`]: the limits of a connection, and the credentials and urgency of a request.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub(crate) async fn serve(
     tls: Option<Arc<Tls>>,
     gateway: Arc<Gateway>,
     routes: axum::Router,
-) -> Infallible {
+) -> ! {
     let http = Arc::new(Http { gateway, routes });
     let serve =
         move |socket, visitor| web::serve(http.clone(), HelloGuard::new(socket, *b"HTTP"), visitor);

@@ -14,7 +14,6 @@ mod cursors;
 mod charts;
 pub(crate) mod trace;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     /// Polls the cluster forever, for the charts.
-    pub(crate) async fn run(&self, client: &Router) -> Infallible {
+    pub(crate) async fn run(&self, client: &Router) -> ! {
         loop {
             let health = Health::take(client, CLUSTER_TIMEOUT).await;
             let sample = sample(client, &health).await;

@@ -1,6 +1,5 @@
 //! Metrics and health checks over plain HTTP, for a process without a dashboard, such as a sink.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,11 +58,11 @@ impl Gauges {
 pub async fn serve_gauges(
     listener: TcpListener,
     gauges: impl Fn() -> Gauges + Clone + Send + Sync + 'static,
-) -> Infallible {
+) -> ! {
     quorate_transport::listen::port::serve_each(listener, None, &HTTP_PORT, move |stream, _| {
         let gauges = gauges.clone();
         let service = hyper::service::service_fn(move |request| {
-            std::future::ready(Ok::<_, Infallible>(gauges().answer(request.uri().path())))
+            std::future::ready(Ok::<_, !>(gauges().answer(request.uri().path())))
         });
         async move {
             let mut server = http1::Builder::new();

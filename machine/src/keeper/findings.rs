@@ -1,6 +1,5 @@
 //! The findings that need the data directory: retired data, a predecessor that still runs, and a forgotten archive.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_protocol::finding::{Finding, kinds};
@@ -36,7 +35,7 @@ impl KeeperState {
     }
 
     /// Keeps the findings up to date that need a call or a file.
-    pub(super) async fn keep_watching(&self) -> Infallible {
+    pub(super) async fn keep_watching(&self) -> ! {
         loop {
             let shown = self.compared_retired().into_iter().take(Retired::SHOWN_MAX);
             self.reported.send_replace(shown.map(|it| (it.name, it.lacking.is_none())).collect());

@@ -1,7 +1,6 @@
 //! One member of a crowd. It follows a key or a topic on a connection of its own, and tries again after each failure.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -175,7 +174,7 @@ impl Member {
         used
     }
 
-    async fn follow_body(&self, at: usize, response: (u16, ResponseBody)) -> Outcome<Infallible> {
+    async fn follow_body(&self, at: usize, response: (u16, ResponseBody)) -> Outcome<!> {
         let (status, mut body) = response;
         let mut bytes = next_piece(&mut body).await?.ok_or("the watch was refused")?.to_vec();
         if status != 200 {
@@ -188,7 +187,7 @@ impl Member {
         }
     }
 
-    async fn follow_http(&self, at: usize, ports: &Ports) -> Outcome<Infallible> {
+    async fn follow_http(&self, at: usize, ports: &Ports) -> Outcome<!> {
         let (access, after) = (&self.crowd.access, self.revision()?);
         let is_etcd = access.program == Program::Etcd;
         let port = if is_etcd { &ports.etcd } else { &ports.http };
@@ -205,7 +204,7 @@ impl Member {
         self.follow_body(at, client.start(ask).await?).await
     }
 
-    async fn follow_grpc(&self, at: usize, ports: &Ports) -> Outcome<Infallible> {
+    async fn follow_grpc(&self, at: usize, ports: &Ports) -> Outcome<!> {
         let client = self.crowd.access.open(&ports.etcd, self.address(), Version::Http2).await?;
         let login = pb::AuthenticateRequest { name: self.name().into(), password: PASSWORD.into() };
         let (_, mut body) = client.start(grpc("Auth/Authenticate", &login)).await?;
@@ -221,7 +220,7 @@ impl Member {
     }
 
     /// Polls as the library's watch does, but stays with one node.
-    async fn follow_native(&self, at: usize, ports: &Ports) -> Outcome<Infallible> {
+    async fn follow_native(&self, at: usize, ports: &Ports) -> Outcome<!> {
         let credentials = self.crowd.access.users[self.user()].1.clone();
         let router = connect_as([&ports.server], credentials).await?.router().via(&ports.node)?;
         let mut after = WatchPosition { revision: Revision(self.revision()?), changes: 0 };
@@ -249,7 +248,7 @@ impl Member {
     }
 
     /// A device has a persistent session, and subscribes to the topic and to nine of its own.
-    async fn follow_mqtt(&self, at: usize, ports: &Ports) -> Outcome<Infallible> {
+    async fn follow_mqtt(&self, at: usize, ports: &Ports) -> Outcome<!> {
         let id = format!("device{}", self.number);
         let login = (&*id, self.name());
         let (mut device, has_session) =

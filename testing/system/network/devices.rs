@@ -6,7 +6,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::num::NonZeroU16;
 use std::rc::Rc;
@@ -134,7 +133,7 @@ impl Device {
     }
 
     /// Exchanges messages until the connection fails, and returns the error.
-    async fn talk(&mut self, client: &mut Client, host: Host) -> io::Result<Infallible> {
+    async fn talk(&mut self, client: &mut Client, host: Host) -> io::Result<!> {
         if !self.is_subscribed {
             let mut both = subscribe("data/#", self.kind.qos);
             let status = subscribe(&status_topic(self.name), QoS::AtLeastOnce);

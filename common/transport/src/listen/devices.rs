@@ -4,7 +4,6 @@
 //! the other [ports](crate::listen::port), this port therefore allows a long time for each handshake. Here a
 //! *handshake* is everything from accepting the connection until the device has logged in.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<PortTls>,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
-) -> Infallible {
+) -> ! {
     let handshake = |stream, device, turns| secure(stream, device, tls.clone(), turns);
     Port::new(listener, &DEVICE_PORT).serve(handshake, serve).await
 }

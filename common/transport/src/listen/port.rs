@@ -3,7 +3,6 @@
 //! A refusal is written to the audit log as soon as it is decided, because the handshake may never finish: the dialer
 //! can hang up or stall before it receives the verdict.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
@@ -144,7 +143,7 @@ impl Port {
         mut self,
         secure: impl Fn(TcpStream, Origin, Arc<Turns<SourceAddress>>) -> Securing,
         serve: impl Fn(Socket, Arc<Visitor>) -> Serving + Send + Sync + 'static,
-    ) -> Infallible
+    ) -> !
     where
         Securing: Future<Output = Result<Secured, AcceptError>> + Send + 'static,
         Serving: Future<Output = ()> + Send + 'static,
@@ -251,7 +250,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     tls: Option<(PortTls, Audience)>,
     kind: &'static PortKind,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
-) -> Infallible {
+) -> ! {
     let handshake = |stream, dialer: Origin, turns: Arc<Turns<SourceAddress>>| {
         let tls = tls.clone();
         async move {

@@ -13,7 +13,6 @@ mod frames;
 mod filter;
 mod hpack;
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -157,7 +156,7 @@ pub async fn serve<P: Protocol>(
         let abandoned = abandoned.clone();
         async move {
             let response = finish(responding, version, has_body, &charge).await;
-            Ok::<_, Infallible>(Output::of(response, version, charge, abandoned))
+            Ok::<_, !>(Output::of(response, version, charge, abandoned))
         }
     });
     let turn = ReadTurn::default();

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -73,7 +72,7 @@ impl<'a> Renewals<'a> {
         Ok(Self { target, leases })
     }
 
-    pub(super) async fn keep_alive(&mut self) -> Result<Infallible, AdminError> {
+    pub(super) async fn keep_alive(&mut self) -> Result<!, AdminError> {
         loop {
             sleep(CHECK_INTERVAL).await;
             self.renew_due(Duration::ZERO).await?;

@@ -1,6 +1,5 @@
 //! Streams changes as server-sent events. The id of each event is the [`StreamPosition`] after it.
 
-use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -105,7 +104,7 @@ pub(super) async fn watch(
 fn respond(events: impl Stream<Item = Bytes> + Send + 'static) -> Response {
     // The second header keeps nginx from buffering the events.
     let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
+    (headers, Body::from_stream(events.map(Ok::<_, !>))).into_response()
 }
 
 fn last_event(problem: &Problem) -> String {

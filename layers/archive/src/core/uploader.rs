@@ -11,7 +11,6 @@
 //! Later snapshots and the [`Checker`] run beside the segments, because they take long.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::pin::pin;
 
 use futures::channel::mpsc;
@@ -162,7 +161,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
         }
     }
 
-    async fn keep_reminding(&self) -> Infallible {
+    async fn keep_reminding(&self) -> ! {
         loop {
             self.host.sleep(REMINDER_INTERVAL).await;
             // The next step reports any error.
@@ -364,7 +363,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
     async fn keep_uploading_snapshots(
         &self,
         mut snapshots: mpsc::UnboundedReceiver<TransferOpened>,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             let opened = snapshots.next().await.expect("the sender outlives this task");
             let uploaded = self.upload_snapshot(opened).await.map(drop);
@@ -374,7 +373,7 @@ impl<'a, H: Host, B: Bucket> Uploader<'a, H, B> {
         }
     }
 
-    async fn keep_checking(&self) -> Infallible {
+    async fn keep_checking(&self) -> ! {
         let Schedule { interval, check_interval, keep, .. } = self.schedule;
         let mut checker = Checker::new(self.archive, keep);
         let mut pause = interval;

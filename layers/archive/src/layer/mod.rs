@@ -15,7 +15,6 @@ pub mod findings;
 mod monitor;
 mod host;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,7 +192,7 @@ impl Task {
     async fn upload_as_coordinator(
         &self,
         connect: impl Fn() -> Result<Router, ConnectError>,
-    ) -> Result<Infallible, ConnectError> {
+    ) -> Result<!, ConnectError> {
         let coordinates = |it: &Standing| {
             it.has_caught_up
                 && it.view.as_ref().is_some_and(|view| Some(view.coordinator) == it.node)
@@ -227,7 +226,7 @@ impl Task {
         }
     }
 
-    async fn upload(&self, host: &OwnMachine<'_>) -> Infallible {
+    async fn upload(&self, host: &OwnMachine<'_>) -> ! {
         loop {
             let opening = async {
                 Ok(Archive::new(Storage::open(&self.options.address).await?, self.key()?))

@@ -3,8 +3,6 @@
 //! The library receives block hashes instead of blocks, and receives no signatures, because it verifies neither blocks
 //! nor signatures.
 
-use std::convert::Infallible;
-
 use malachite_types as library;
 use malachite_types::{NilOrVal, Round, SignedExtension, VoteType};
 
@@ -224,12 +222,12 @@ impl library::ProposalPart<Self> for Types {
 }
 
 impl library::SigningScheme for Types {
-    type DecodingError = Infallible;
+    type DecodingError = !;
     type Signature = ();
     type PublicKey = ();
     type PrivateKey = ();
 
-    fn decode_signature(_: &[u8]) -> Result<(), Infallible> {
+    fn decode_signature(_: &[u8]) -> Result<(), !> {
         Ok(())
     }
 
@@ -237,7 +235,7 @@ impl library::SigningScheme for Types {
         Vec::new()
     }
 
-    fn decode_public_key(_: &[u8]) -> Result<(), Infallible> {
+    fn decode_public_key(_: &[u8]) -> Result<(), !> {
         Ok(())
     }
 

@@ -5,7 +5,6 @@
 //! from one turn of the runtime are handled in one step.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -191,7 +190,7 @@ impl Gateway {
     }
 
     /// Advances the broker after each input, and when its next timer expires.
-    pub(super) async fn run_timers(self: &Arc<Self>) -> Infallible {
+    pub(super) async fn run_timers(self: &Arc<Self>) -> ! {
         let timer = sleep_until(self.began);
         tokio::pin!(timer);
         loop {

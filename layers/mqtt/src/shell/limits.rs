@@ -1,7 +1,5 @@
 //! Derives the broker's limits from the cluster's settings.
 
-use std::convert::Infallible;
-
 use quorate_protocol::settings::Settings;
 use quorate_transport::admission::limits::devices::USER_SESSIONS_BYTES_MAX;
 use quorate_transport::admission::limits::limits;
@@ -25,7 +23,7 @@ pub(super) fn limits_of(settings: &Settings) -> Limits {
 }
 
 /// Passes new limits to the broker when the settings change.
-pub(super) async fn follow_settings(gateway: &Gateway) -> Infallible {
+pub(super) async fn follow_settings(gateway: &Gateway) -> ! {
     let mut standing = gateway.node.standing();
     loop {
         let settings = standing.borrow_and_update().settings.clone();

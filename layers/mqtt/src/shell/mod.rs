@@ -24,7 +24,6 @@ mod websocket;
 mod wire;
 mod device;
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
@@ -64,7 +63,7 @@ pub async fn serve(
     client: Router,
     node: OwnNode,
     monitor: Monitor,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let gateway = Gateway::new(client, node, monitor);
     let mut ports = JoinSet::new();
     for Listener { socket, tls, needs_login, hosts } in listeners {

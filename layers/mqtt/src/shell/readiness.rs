@@ -3,7 +3,6 @@
 //! This state is separate from the broker's lock, because a frozen thread may hold that lock.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -92,7 +91,7 @@ impl Readiness {
     }
 
     /// Records heartbeats. Must run on the broker's thread.
-    pub(super) async fn beat(&self) -> Infallible {
+    pub(super) async fn beat(&self) -> ! {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             if let BrokerState::Running { heartbeat, .. } = &mut *self.0.lock() {

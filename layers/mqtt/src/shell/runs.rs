@@ -1,6 +1,5 @@
 //! Runs successive brokers. Each broker has its own lease, and a feed without gaps.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_client::router::command::{
@@ -62,7 +61,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// could cause another poll.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
 
-pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
+pub(super) async fn run_brokers(gateway: &Gateway) -> ! {
     let mut standing = gateway.node.standing();
     while !is_in_use(gateway).await {
         if timeout(LOOK_INTERVAL, gateway.wanted.notified()).await.is_ok() {
@@ -121,7 +120,7 @@ async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
 }
 
 /// Keeps the figures in the node's status current.
-async fn report(gateway: &Gateway) -> Infallible {
+async fn report(gateway: &Gateway) -> ! {
     loop {
         let gauges = gateway.lock().broker.as_ref().map(Broker::gauges);
         let next = gauges.filter(|it| it.is_router).and_then(|it| it.unrouted_revisions);
@@ -139,7 +138,7 @@ async fn report(gateway: &Gateway) -> Infallible {
 }
 
 /// Makes the router advance its cursor before large writes of other keys push it out of the history.
-async fn watch_cursor(gateway: &Gateway) -> Infallible {
+async fn watch_cursor(gateway: &Gateway) -> ! {
     loop {
         sleep(CURSOR_INTERVAL).await;
         if gateway.lock().broker.as_ref().is_none_or(|it| !it.gauges().is_router) {

@@ -5,7 +5,6 @@
 //! repeats it on its own, and gets the error that way.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Instant;
 
 use futures::StreamExt as _;
@@ -25,7 +24,7 @@ const USER_READS_MAX: usize = 8;
 pub(super) async fn serve(
     connect: impl Fn() -> Result<Router, ConnectError>,
     node: &OwnNode,
-) -> Result<Infallible, ConnectError> {
+) -> Result<!, ConnectError> {
     let mut calls = node.serve_shard_reads(READS_MAX);
     let mut shards = None;
     let mut running = FuturesUnordered::new();

@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -69,7 +68,7 @@ impl Layer for Recovery {
 async fn run(
     connect: impl Fn() -> Result<Router, ConnectError>,
     node: OwnNode,
-) -> Result<Infallible, ConnectError> {
+) -> Result<!, ConnectError> {
     let mut standing = node.standing();
     let coordinates = |it: &Standing| {
         it.shard.is_some() && it.view.as_ref().map(|view| view.coordinator) == it.node
@@ -116,7 +115,7 @@ struct CachedSite {
 }
 
 impl OwnShard {
-    async fn keep_copying_settings(&self) -> Infallible {
+    async fn keep_copying_settings(&self) -> ! {
         loop {
             if self.node.node().with_standing(|it| it.shard) == Some(ShardId::FIRST)
                 && let Err(why) = share_settings(&self.shards, PROBE_TIMEOUT).await
@@ -133,7 +132,7 @@ impl OwnShard {
     /// Looks for another cluster at the addresses of a silent shard. A mistaken `quorate init` or `quorate recover` founds
     /// such a cluster, which would otherwise answer for every key. Only an operator knows which of the two is right, so the one
     /// that has taken the addresses always stops.
-    async fn watch_addresses(&self, silent: &Router, shard: ShardId) -> Infallible {
+    async fn watch_addresses(&self, silent: &Router, shard: ShardId) -> ! {
         let look = async || loop {
             tokio::time::sleep(DISPLACER_INTERVAL).await;
             self.look_at(silent, shard).await;

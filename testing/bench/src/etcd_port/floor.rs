@@ -1,7 +1,6 @@
 //! Compares the etcd gateway with the least that a gRPC call can cost: a service on the same HTTP/2 library that reads
 //! the request, and returns a fixed response.
 
-use std::convert::Infallible;
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -41,7 +40,7 @@ pub(crate) async fn serve(port: u16) -> Result<()> {
                 let mut response = Response::new(Full::new(message).with_trailers(trailers));
                 let grpc = HeaderValue::from_static("application/grpc");
                 response.headers_mut().insert(CONTENT_TYPE, grpc);
-                Ok::<_, Infallible>(response)
+                Ok::<_, !>(response)
             }
         });
         let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());

@@ -10,7 +10,6 @@ mod host;
 mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::pin::pin;
 
 use futures::StreamExt as _;
@@ -108,7 +107,7 @@ struct Planner {
 }
 
 /// Runs the shard recovery task for a shard until the future is dropped.
-pub async fn run(host: &impl Host) -> Infallible {
+pub async fn run(host: &impl Host) -> ! {
     let mut planner = Planner::default();
     let mut jobs = FuturesUnordered::new();
     let mut seen = 0;

@@ -1,6 +1,5 @@
 //! Runs the steps that a [`Sender`] asks for, against the cluster and the queue.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -343,7 +342,7 @@ impl Publisher {
 }
 
 /// Keeps the spool online while a long line crosses a slow link.
-async fn report_progress(client: &Router, interval: Duration, served: &Notify) -> Infallible {
+async fn report_progress(client: &Router, interval: Duration, served: &Notify) -> ! {
     loop {
         sleep(interval).await;
         if client.connection().links().take_progress() {
