@@ -95,6 +95,18 @@ async fn one_late_response_is_skipped_and_an_unrequested_one_ends_the_connection
     assert!(error.contains("not a response to any request"), "{error}");
 }
 
+/// A message of any length. Like those of tarpc, it starts with the index of its method.
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+enum Payload {
+    Transfer(Bytes),
+}
+
+impl crate::Traced for Payload {}
+
+fn payload(length: usize) -> Payload {
+    Payload::Transfer(vec![7; length].into())
+}
+
 #[tokio::test]
 async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -108,7 +120,7 @@ async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
     let source = listener.local_address().unwrap();
     let slow = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let link =
-        Link::<Bytes, Bytes>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
+        Link::<Payload, Payload>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
     tokio::spawn(async move {
         let (mut from_link, mut to_link) = slow.accept().await.unwrap().0.into_split();
         let (mut from, mut to) = tokio::net::TcpStream::connect(source).await.unwrap().into_split();
@@ -119,13 +131,13 @@ async fn a_download_outlasts_its_timeout_while_it_makes_progress() {
             sleep(TIMEOUT / 20).await;
         }
     });
-    let body = Bytes::from(vec![7; CHUNKS * CHUNK_BYTES]);
-    let download = tokio::spawn(link.transfer(Bytes::new(), TIMEOUT));
-    let mut acceptor = listener.accept().await.unwrap().into_connection::<Bytes, Bytes>();
+    let body = payload(CHUNKS * CHUNK_BYTES);
+    let download = tokio::spawn(link.transfer(payload(0), TIMEOUT));
+    let mut acceptor = listener.accept().await.unwrap().into_connection::<Payload, Payload>();
     acceptor.next().await.unwrap().unwrap();
     acceptor.send(Reply::Done { id: 0, body: body.clone() }).await.unwrap();
     // A call that times out behind the download does not make the link give up the connection.
-    assert!(link.call(Bytes::new(), TIMEOUT / 2).await.is_err());
+    assert!(link.call(payload(0), TIMEOUT / 2).await.is_err());
     assert_eq!(download.await.unwrap(), Ok(body));
     assert_eq!(link.abandoned_connections().dead, 0);
 }
@@ -158,7 +170,7 @@ async fn an_upload_and_the_call_behind_it_outlast_their_timeout_while_the_peer_c
     let target = listener.local_address().unwrap();
     let slow = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let link =
-        Link::<Bytes, Bytes>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
+        Link::<Payload, Payload>::new(slow.local_addr().unwrap().to_string(), Service::Kv, cluster);
     tokio::spawn(async move {
         let (mut from_link, mut to_link) = slow.accept().await.unwrap().0.into_split();
         let (mut from, mut to) = tokio::net::TcpStream::connect(target).await.unwrap().into_split();
@@ -171,11 +183,11 @@ async fn an_upload_and_the_call_behind_it_outlast_their_timeout_while_the_peer_c
     });
     tokio::spawn(async move {
         let connection = listener.accept().await.unwrap().into_connection();
-        crate::serve_channel(connection, |_: Bytes, responder| responder.send(Bytes::new())).await
+        crate::serve_channel(connection, |_: Payload, responder| responder.send(payload(0))).await
     });
-    let upload = link.transfer(Bytes::from(vec![7; 30 * CHUNK_BYTES]), TIMEOUT);
-    let both = tokio::join!(biased; upload, link.transfer(Bytes::new(), TIMEOUT));
-    assert_eq!(both, (Ok(Bytes::new()), Ok(Bytes::new())));
+    let upload = link.transfer(payload(30 * CHUNK_BYTES), TIMEOUT);
+    let both = tokio::join!(biased; upload, link.transfer(payload(0), TIMEOUT));
+    assert_eq!(both, (Ok(payload(0)), Ok(payload(0))));
     assert!(link.take_progress() && !link.take_progress());
 }
 
