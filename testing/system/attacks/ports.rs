@@ -184,6 +184,9 @@ async fn watchers(target: Target) -> Outcome<()> {
 async fn lock_waiters(target: Target) -> Outcome<()> {
     let alice = connect_as([&target.server], target.alice.clone()).await?;
     for id in [1, 2] {
+        // After the attack `leases`, Alice has as many as she may have.
+        let revoke = Command::Revoke { lease: LeaseId(1_000 + id), granted_at: None, key: None };
+        drop(alice.router().command(revoke, ChangeOptions::default()).await);
         let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(3_600_000), key: None };
         // The attack on an earlier port has granted it.
         drop(alice.router().command(grant, ChangeOptions::default()).await);
