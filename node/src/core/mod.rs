@@ -173,6 +173,7 @@ impl Core {
     }
 
     /// Whether an operator has announced that this node will be stopped.
+    #[cfg(feature = "shell")]
     pub(crate) fn is_drained(&self, now: Moment) -> bool {
         now < self.drained_until
     }

@@ -5,9 +5,14 @@ use std::collections::BTreeMap;
 use quorate_protocol::access::{Author, Name};
 use quorate_protocol::command::Command;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_transport::admission::limits::{OVERFLOW_BYTES_PER_SECOND, SHORT_BYTES_MAX};
 
 use super::Driver;
+
+/// The long writes that each user may make while the history overflows.
+const OVERFLOW_BYTES_PER_SECOND: usize = 512 << 10;
+
+/// A write that adds at most this much to the history is never slowed down.
+const SHORT_BYTES_MAX: usize = 1 << 10;
 
 /// The time until which each user's long writes have used up the ration, while the history overflows. A write of any size
 /// passes if the ration is not used up, so one user cannot shut out another's.

@@ -110,9 +110,6 @@ pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same while other responses of its user wait for the room that the output holds.
 pub const CONTESTED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The long writes that each user may make while the history overflows.
-pub const OVERFLOW_BYTES_PER_SECOND: usize = 512 * KIB;
-
 /// Every user can upload one body of this size, whatever others hold. Longer ones share a quarter of the memory for clients.
 pub const ASSURED_UPLOAD_BYTES: usize = 2 * MIB;
 
