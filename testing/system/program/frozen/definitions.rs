@@ -84,8 +84,9 @@ fn what_is_sent_or_stored_is_defined_as_when_the_protocol_got_its_version() {
     for name in FOLDERS {
         let files = sources(&root().join(name));
         // The ledger is experimental, and its formats have test vectors of their own.
-        let is_frozen =
-            |file: &&PathBuf| !file.iter().any(|part| part == "tests" || part == "ledger");
+        let is_frozen = |file: &&PathBuf| {
+            !file.iter().any(|part| part == "tests" || part == "tests.rs" || part == "ledger")
+        };
         for file in files.iter().filter(is_frozen) {
             let text = fs::read_to_string(file).unwrap();
             found.extend(definitions(&text).iter().map(|it| format!("{it}\n")));
