@@ -14,6 +14,7 @@
 //! Numbers are little-endian.
 
 use bytes::Bytes;
+use quorate_protocol::exact;
 
 use super::LogOp;
 
@@ -43,7 +44,7 @@ pub(super) fn encode(ops: &[LogOp]) -> (Vec<u8>, usize) {
     for op in ops {
         let item = op.clone().with_batch(|batch| u32::try_from(batch.len()).ok());
         let item = item.expect("bounded by GROUP_BYTES_MAX");
-        postcard::to_extend(&item, &mut group).expect("encoding into memory cannot fail");
+        exact::append(&item, &mut group).expect("encoding into memory cannot fail");
     }
     let batches_at = group.len();
     for op in ops {

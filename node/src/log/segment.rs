@@ -55,7 +55,7 @@ impl SegmentHeader {
         let mut header = vec![0; BODY_AT];
         header[0..8].copy_from_slice(&MAGIC);
         header[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-        postcard::to_extend(self, &mut header).expect("encoding into memory cannot fail");
+        exact::append(self, &mut header).expect("encoding into memory cannot fail");
         let length = u32::try_from(header.len() - BODY_AT).expect("a few dozen bytes");
         header[12..16].copy_from_slice(&length.to_le_bytes());
         let checksum = checksum(&header);
