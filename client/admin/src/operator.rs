@@ -18,6 +18,7 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Registration, node_beside};
 use quorate_transport::dial::leader::ask_leader;
+use quorate_transport::dial::link::REDIAL_MS_MIN;
 use quorate_transport::dial::stub::{
     Context, RpcError, Stub, deadline_after, time_left, until, unwrap_error, within, wrap_error,
 };
@@ -29,7 +30,8 @@ use crate::error::{NoServer, NoStatus, OperatorError};
 /// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
 
-/// The factor by which the timeout is multiplied for the first contact, when the network latency is still unknown.
+/// The factor by which the timeout is multiplied for the first contact, when the network latency is still unknown. It also
+/// applies to a process that closes connections, because that process is alive.
 const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 
 /// The status of a cluster, collected from the processes that responded.
@@ -245,7 +247,8 @@ impl<'a> Operator<'a> {
 
     /// Requests the status of a process. A crowd can fill its room for handshakes, so a closed connection is tried again.
     async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
-        let deadline = deadline_after(timeout);
+        let mut deadline = deadline_after(timeout);
+        let deadline_if_crowded = deadline_after(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS));
         let mut busy = None;
         loop {
             let probed = self.probe_once(address, is_node, deadline).await;
@@ -253,14 +256,20 @@ impl<'a> Operator<'a> {
             else {
                 return probed;
             };
+            let is_crowded = error.is_busy() || matches!(error, CallError::Lost { .. });
+            // Without a cluster, the first contact has already taken that long.
+            if is_crowded && self.links().cluster() != ClusterId::default() {
+                deadline = deadline_if_crowded;
+            }
             // The last attempt has had little time, so its error says less.
             if Instant::now() >= deadline {
                 return busy.unwrap_or(probed);
             }
-            if !error.is_busy() {
+            if !is_crowded {
                 return probed;
             }
             busy = Some(probed);
+            tokio::time::sleep(Duration::from_millis(REDIAL_MS_MIN)).await;
         }
     }
 

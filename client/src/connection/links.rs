@@ -283,7 +283,9 @@ impl Links {
             found.cluster = ClusterId::default();
         }
         found.map_err(|error| match failure_of(&error) {
-            Failure::NotSent(why) if Instant::now() >= deadline => Failure::Silent(why),
+            Failure::NotSent(why) | Failure::Busy(why) if Instant::now() >= deadline => {
+                Failure::Silent(why)
+            }
             failure => failure,
         })
     }
@@ -547,6 +549,7 @@ pub fn failure_of(error: &CallError) -> Failure {
         CallError::Rejected(_) | CallError::NotSent(ConnectError::BadAddress { .. }) => {
             Failure::Rejected(error.to_string())
         }
+        CallError::NotSent(ConnectError::Busy(why)) => Failure::Busy(why.clone()),
         CallError::NotSent(_) => Failure::NotSent(error.to_string()),
         CallError::Unsendable(why) => Failure::Refused(Refused::Invalid { why: why.to_string() }),
         CallError::TimedOut { address, after_ms } => {

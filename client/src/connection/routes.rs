@@ -499,7 +499,13 @@ impl Failures {
                 (false, _) => direct,
             };
         };
-        let is_busy = matches!(error, RelayedError::Busy(_));
+        let is_relay_full = matches!(error, RelayedError::Busy(_));
+        let is_busy = match is_outside {
+            true => error.is_busy(),
+            false => matches!(self.direct, Some(ConnectError::Busy(_))),
+        };
+        let why =
+            format!("cannot reach {address} through {relay} ({error}) or directly ({directly})");
         // The caller needs to know that the address is a server's.
         let is_telling =
             |it: &ConnectError| !it.is_rejection() || matches!(it, ConnectError::NotServed { .. });
@@ -507,10 +513,9 @@ impl Failures {
         let is_rejected = matches!(error, RelayedError::TargetRejected(_));
         match self.direct {
             Some(direct @ ConnectError::Rejected(_)) if is_rejected => direct,
-            Some(direct) if !is_outside && !is_busy && is_telling(&direct) => direct,
-            _ => ConnectError::Failed(format!(
-                "cannot reach {address} through {relay} ({error}) or directly ({directly})"
-            )),
+            Some(direct) if !is_outside && !is_relay_full && is_telling(&direct) => direct,
+            _ if is_busy => ConnectError::Busy(why),
+            _ => ConnectError::Failed(why),
         }
     }
 }

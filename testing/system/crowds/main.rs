@@ -197,19 +197,25 @@ impl Row {
         let before = connections(self);
         let late =
             Vec::from_iter((self.members.len()..size).map(|it| Member::start(&self.crowd, it)));
-        self.wait(3 * CHANGE_INTERVAL, |_| false).await;
-        for (args, code, expected) in
-            [(&["status"][..], 7, "connections_full"), (&["backup", "all.jsonl"], 0, "")]
-        {
-            let mut command = self.store.machines[1].command(Some("root"), args);
-            let output = spawn_blocking(move || command.output()).await.unwrap().unwrap();
-            let is_right = output.status.code() == Some(code) && stdout(&output).contains(expected);
-            self.check(is_right, &format!("root's {args:?} gave {output:?}"));
+        let began = Instant::now();
+        while began.elapsed() < 3 * CHANGE_INTERVAL {
+            self.check_root(&["status"], 7, "available, but 1 machine is down").await;
+            self.wait(Duration::from_millis(200), |_| false).await;
         }
+        self.check_root(&["status"], 7, "connections_full").await;
+        self.check_root(&["backup", "all.jsonl"], 0, "").await;
         self.check(connections(self) == before, "a full machine has dropped clients");
         let admitted = late.iter().filter(|it| it.connected.get().is_some()).count();
         let (held, peak) = (self.members.len() + admitted, self.peak_bytes.get() >> 20);
         eprintln!("of {size} clients, {held} were connected, with at most {peak} MiB");
+    }
+
+    /// Runs a command as root at the full machine, and checks its exit code and output.
+    async fn check_root(&mut self, args: &[&str], code: i32, expected: &str) {
+        let mut command = self.store.machines[1].command(Some("root"), args);
+        let output = spawn_blocking(move || command.output()).await.unwrap().unwrap();
+        let is_right = output.status.code() == Some(code) && stdout(&output).contains(expected);
+        self.check(is_right, &format!("root's {args:?} gave {output:?}"));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -249,21 +250,31 @@ fn machines_that_run_with_empty_disks_are_not_reported_as_down() {
     }
 }
 
-#[test]
-fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
-    let fleet = Fleet::founded(1);
+/// Returns the address of a tunnel to `machine`. It closes the connections whose numbers are in `closed`, as a crowded
+/// machine would.
+fn crowded(machine: &str, closed: Range<usize>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let crowded = listener.local_addr().unwrap().to_string();
-    let machine = fleet.addresses[0].clone();
+    let address = listener.local_addr().unwrap().to_string();
+    let machine = machine.to_owned();
     std::thread::spawn(move || {
-        for client in listener.incoming().skip(3) {
+        for (_, client) in listener.incoming().enumerate().filter(|(at, _)| !closed.contains(at)) {
             let ends = Arc::new([client.unwrap(), TcpStream::connect(&machine).unwrap()]);
             for (ends, from) in [(ends.clone(), 0), (ends, 1)] {
                 std::thread::spawn(move || io::copy(&mut &ends[from], &mut &ends[1 - from]));
             }
         }
     });
-    fleet.run_ok(&["status", "--server", &crowded]);
+    address
+}
+
+#[test]
+fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
+    let fleet = Fleet::founded(1);
+    // The first connection finds the cluster, the second asks the server, and the third is relayed to the node.
+    // Eight attempts take longer than the timeout of one second.
+    for closed in [0..1, 1..9, 2..10] {
+        fleet.run_ok(&["status", "--server", &crowded(&fleet.addresses[0], closed)]);
+    }
 }
 
 #[test]

@@ -39,8 +39,8 @@ pub enum Request {
     Read { read: Read, user: Option<Principal>, route: Route, waits_for_locks: bool },
     /// Any other call that is safe to repeat. Ends with [`Outcome::Response`], which is never a refusal.
     Call { request: KvRequest, route: Route },
-    /// Waits until a process responds, and ends with [`Outcome::Discovered`]. If every address fails without timing
-    /// out, gives up after `refusals_for`, or immediately if the failures are permanent.
+    /// Waits until a process responds, and ends with [`Outcome::Discovered`]. If no address is busy or
+    /// slow, gives up after `refusals_for`, or immediately if the failures are permanent.
     Discover { refusals_for: Millis },
 }
 
@@ -152,6 +152,8 @@ pub enum Failure {
     Succeeded(ClusterId, Vec<String>),
     /// The request was not sent, because no connection was made in time.
     Silent(String),
+    /// The request was not sent, because the process is alive but has had no room for the connection.
+    Busy(String),
     /// The request was not sent, for another reason that may be temporary.
     NotSent(String),
     /// The request was not sent, and cannot be sent until an operator intervenes.
@@ -177,6 +179,7 @@ impl Failure {
     pub fn explain(&self) -> String {
         match self {
             Self::Silent(why)
+            | Self::Busy(why)
             | Self::NotSent(why)
             | Self::Rejected(why)
             | Self::NotNode(why)

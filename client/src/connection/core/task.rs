@@ -363,6 +363,8 @@ impl DiscoverTask {
                 let is_hopeless = |failure: &Failure| match failure {
                     Failure::Rejected(_) | Failure::Refused(_) => true,
                     Failure::TimedOut(_) | Failure::Silent(_) => false,
+                    // A crowded process closes some connections, and serves others.
+                    Failure::Busy(_) | Failure::Lost(_) => false,
                     _ => cx.now >= self.refusals_until,
                 };
                 let fails_early = is_fresh && failures.values().all(is_hopeless);

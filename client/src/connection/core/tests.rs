@@ -276,7 +276,9 @@ fn discovery_waits_only_while_an_answer_may_come() {
     };
     assert_eq!(took(Failure::Rejected), Millis(0));
     assert_eq!(took(Failure::NotSent), Millis(300));
-    assert_eq!(took(Failure::Silent), TIMEOUT);
+    for failure in [Failure::Silent, Failure::Busy, Failure::Lost] {
+        assert_eq!(took(failure), TIMEOUT);
+    }
 }
 
 #[test]

@@ -50,8 +50,8 @@ pub enum Member {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayedError {
     /// The relay itself cannot be reached, or it does not know the target yet.
-    #[error("{0}")]
-    Relay(String),
+    #[error(transparent)]
+    Relay(ConnectError),
     /// The relay has no capacity at the moment.
     #[error("{0}")]
     Busy(String),
@@ -75,6 +75,13 @@ impl RelayedError {
     #[must_use]
     pub fn is_about_target(&self) -> bool {
         matches!(self, Self::Target(_) | Self::TargetRejected(_))
+    }
+
+    /// Returns whether the relay or the target has had no room for the connection.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        use ConnectError::Busy;
+        matches!(self, Self::Busy(_) | Self::Relay(Busy(_)) | Self::EndToEnd(Busy(_)))
     }
 }
 
@@ -158,17 +165,16 @@ async fn attempt(
     let unreachable = |why| RelayedError::Target(format!("{relay} cannot reach {name}: {why}"));
     let answer = timeout_at(deadline, read::<Result<(), Refusal>>(&mut socket)).await;
     let answer = answer.map_err(|_| unreachable(format!("no response within {after_ms} ms")))?;
-    let answer = answer
-        .map_err(|error| RelayedError::Relay(format!("the relay at {relay} failed: {error}")))?;
+    let failed = |why| RelayedError::Relay(ConnectError::Failed(why));
+    let answer = answer.map_err(|error| failed(format!("the relay at {relay} failed: {error}")))?;
     answer.map_err(|refusal| match refusal {
         Refusal::Busy => RelayedError::Busy(format!(
             "{relay} has reached its limit of relayed connections; try again, or close some \
              connections"
         )),
-        Refusal::UnknownTarget => RelayedError::Relay(format!(
-            "{relay} does not know {name} of cluster {}",
-            dial.hello.cluster
-        )),
+        Refusal::UnknownTarget => {
+            failed(format!("{relay} does not know {name} of cluster {}", dial.hello.cluster))
+        }
         Refusal::Unreachable(why) => unreachable(why),
         Refusal::Rejected(why) => {
             RelayedError::TargetRejected(format!("{relay} cannot reach {name}: {why}"))
@@ -188,7 +194,7 @@ fn of_relay(error: ConnectError) -> RelayedError {
         // The target would also refuse a revoked certificate.
         ConnectError::Revoked => RelayedError::EndToEnd(error),
         _ if error.is_rejection() => RelayedError::NoRelay(error.to_string()),
-        _ => RelayedError::Relay(error.to_string()),
+        _ => RelayedError::Relay(error),
     }
 }
 
