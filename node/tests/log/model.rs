@@ -83,7 +83,7 @@ impl Model {
             return Some(format!("starts after {base}, which never existed"));
         }
         let frames = self.entries.iter().filter(|(entry_id, _)| entry_id.index > base.index);
-        let wanted: Vec<&Bytes> = frames.clone().map(|(_, bytes)| bytes).collect();
+        let wanted: Vec<&[u8]> = frames.clone().map(|(_, bytes)| &bytes[..]).collect();
         if let Some((entry_id, _)) = frames.clone().find(|(it, _)| !log.epochs().holds(*it)) {
             return Some(format!("does not hold {entry_id}"));
         }
@@ -91,8 +91,7 @@ impl Model {
             Ok(found) => found,
             Err(error) => return Some(error.to_string()),
         };
-        (found != wanted.iter().flat_map(|it| it.to_vec()).collect::<Vec<u8>>())
-            .then(|| "has other entries".to_owned())
+        (found != wanted.concat()).then(|| "has other entries".to_owned())
     }
 
     /// Describes how a log differs from the model, if it does.

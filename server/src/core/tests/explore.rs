@@ -6,7 +6,8 @@ use quorate_protocol::view::View;
 
 use super::*;
 
-const SEEDS: u64 = 400;
+/// The number of seeds in each of the two tests, which run in parallel.
+const SEEDS: u64 = 200;
 const STEPS: usize = 400;
 
 /// Returns a random command, which refers to nodes and epochs from the durable state.
@@ -73,9 +74,18 @@ fn one_of<'a>(rng: &mut SeededRng, words: &'a str) -> &'a str {
 
 #[test]
 fn no_order_of_events_breaks_a_promise() {
+    explore(0);
+}
+
+#[test]
+fn no_order_of_events_breaks_a_promise_with_further_seeds() {
+    explore(SEEDS);
+}
+
+fn explore(first: u64) {
     let alone = std::env::var("SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     let mut activated = BTreeSet::new();
-    for seed in alone.map_or(0..SEEDS, |seed| seed..seed + 1) {
+    for seed in alone.map_or(first..first + SEEDS, |seed| seed..seed + 1) {
         println!("SEED={seed}");
         let mut runner = Runner::new();
         let mut rng = SeededRng::new(seed);
