@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     // Log `info` and above, as a node does.
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let filter = tracing_subscriber::EnvFilter::new("info,tarpc=off");
+    let filter = "info,tarpc=off".parse::<tracing_subscriber::filter::Targets>()?;
     tracing_subscriber::registry().with(logs.with_filter(filter)).init();
     let cluster = KnownCluster::default();
     let mut listener = Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await?;

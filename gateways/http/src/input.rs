@@ -20,7 +20,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 use tokio::time::timeout;
-use utoipa::ToSchema;
 
 use crate::caller::HttpCaller;
 use crate::problem::{Code, Problem};
@@ -185,9 +184,10 @@ impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for JsonBody<
 
 /// A duration with a unit, such as `500ms`, `30s`, `5m`, `1h30m` or `7d`. A number without a unit
 /// means seconds.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "String")]
-#[schema(value_type = String, pattern = "^([0-9]+|([0-9]+ *(ms|s|m|h|d))+)$", example = "30s")]
+#[cfg_attr(test, schema(value_type = String, pattern = "^([0-9]+|([0-9]+ *(ms|s|m|h|d))+)$", example = "30s"))]
 pub(crate) struct Time(pub(crate) Duration);
 
 impl TryFrom<String> for Time {
@@ -240,9 +240,10 @@ fn is_digits(text: &str) -> bool {
 }
 
 /// A revision number. Revisions only increase, and fit in a JavaScript number.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "String")]
-#[schema(as = Revision, value_type = u64, maximum = 9_007_199_254_740_991_u64)]
+#[cfg_attr(test, schema(as = Revision, value_type = u64, maximum = 9_007_199_254_740_991_u64))]
 pub(crate) struct RevisionParameter(pub(crate) quorate_client::Revision);
 
 impl TryFrom<String> for RevisionParameter {
@@ -257,9 +258,10 @@ impl TryFrom<String> for RevisionParameter {
 }
 
 /// The maximum number of results in a response.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "String")]
-#[schema(minimum = 1, maximum = 10_000)]
+#[cfg_attr(test, schema(minimum = 1, maximum = 10_000))]
 pub(crate) struct Limit(pub(crate) u32);
 
 impl TryFrom<String> for Limit {
@@ -272,7 +274,8 @@ impl TryFrom<String> for Limit {
     }
 }
 
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "String")]
 pub(crate) struct Flag(bool);
 

@@ -9,12 +9,12 @@ use quorate_client::router::{Denial, Refused};
 use quorate_client::{Error, ErrorKind};
 use quorate_gateway::LoginError;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 pub(crate) const CONTENT_TYPE_PROBLEM: &str = "application/problem+json";
 
 /// An error response (RFC 9457).
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Problem {
     /// The reason phrase of the HTTP status.
     title: &'static str,
@@ -34,7 +34,8 @@ pub(crate) struct Problem {
 pub(crate) struct Denied(pub(crate) String);
 
 /// The machine-readable error code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Code {
     Invalid,
@@ -52,7 +53,8 @@ pub(crate) enum Code {
 }
 
 /// Whether a failed request has changed anything.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
     NotApplied,

@@ -20,9 +20,8 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
     connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
-    let api = v1::Api::new();
-    let document = ([(CONTENT_TYPE, "application/json")], bytes::Bytes::from(api.document));
-    api.routes
+    let document = ([(CONTENT_TYPE, "application/json")], v1::DOCUMENT);
+    v1::routes()
         .route_layer(from_fn(input::refuse_unused))
         .route("/api/cluster", get(dashboard::cluster).layer(Extension(recorder)))
         .route("/api/trace", post(dashboard::trace::record))

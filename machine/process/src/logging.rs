@@ -13,10 +13,11 @@ use quorate_traces::switch::{self, Recording};
 use quorate_traces::{ChromeTrace, Options, ProcessIdentity, Recorder};
 use quorate_transport::listen::recording;
 use tracing::Dispatch;
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::error::Error;
 use crate::notify::print_message;
@@ -67,14 +68,14 @@ pub(crate) fn start(role: &str, address: Option<String>, log: &Log) -> Result<Gu
     Ok(guard)
 }
 
-fn subscriber(filter: EnvFilter, format: Format) -> Dispatch {
+fn subscriber(filter: Targets, format: Format) -> Dispatch {
     tracing_subscriber::registry()
         .with(switch::layer(OWN_TARGETS))
         .with(to_stderr(filter, format))
         .into()
 }
 
-fn to_stderr<S>(filter: EnvFilter, format: Format) -> impl Layer<S>
+fn to_stderr<S>(filter: Targets, format: Format) -> impl Layer<S>
 where
     S: tracing::Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
 {
@@ -146,7 +147,7 @@ fn file_name(name: &str) -> String {
 }
 
 /// Parses `--log`.
-pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
+pub fn parse_filter(level: &str) -> Result<Targets, Error> {
     // Turn off noisy dependencies. tarpc would log every call, and every missed deadline as an error. h2 would log each
     // malformed frame from an unauthenticated client. The consensus library would log each invalid message from a
     // faulty machine.
@@ -156,7 +157,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
         }
         filter => filter.to_owned(),
     };
-    EnvFilter::try_new(&filter).map_err(|error| {
+    filter.parse::<Targets>().map_err(|error| {
         Error::Config(format!(
             "--log {level}: {error}; use error, warn, info, debug, trace, or a tracing filter \
              such as info,quorate_node=debug"

@@ -9,7 +9,6 @@ use quorate_client::router::ReadOptions;
 use quorate_gateway::{Credentials, PAGE_BYTES, TOKEN_TTL};
 use quorate_protocol::metrics::now_ms;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::json::respond;
 use crate::CLUSTER_TIMEOUT;
@@ -21,9 +20,9 @@ use crate::problem::{Code, Problem};
 ///
 /// The response is the same as the output of `quorate status --json`. The status code is 200 even
 /// during an outage, so check the field `serves`.
-#[utoipa::path(get, path = "/v1/status", tag = "Cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/status", tag = "Cluster",
     responses((status = 200, description = "The status of the cluster.", body = Object)),
-)]
+))]
 pub(super) async fn status(
     caller: HttpCaller,
     _: Query<NoParameters>,
@@ -39,9 +38,9 @@ pub(super) async fn status(
 /// List past failovers, outages and changes of the members
 ///
 /// The list `events` has the objects that `quorate events --json` prints, oldest first.
-#[utoipa::path(get, path = "/v1/events", tag = "Cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/events", tag = "Cluster",
     responses((status = 200, description = "The last 64 events.", body = Object)),
-)]
+))]
 pub(super) async fn list_events(
     caller: HttpCaller,
     _: Query<NoParameters>,
@@ -57,9 +56,9 @@ pub(super) async fn list_events(
 /// Read your own name, permissions and quotas
 ///
 /// The response is the same as the output of `quorate whoami --json`.
-#[utoipa::path(get, path = "/v1/whoami", tag = "Cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "Cluster",
     responses((status = 200, description = "The caller's description.", body = Object)),
-)]
+))]
 pub(super) async fn whoami(
     caller: HttpCaller,
     _: Query<NoParameters>,
@@ -68,8 +67,9 @@ pub(super) async fn whoami(
     Ok(respond(&quorate_admin::whoami::json(&caller.client.whoami(ReadOptions::default()).await?)))
 }
 
-#[derive(Serialize, ToSchema)]
-#[schema(as = Token)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Token))]
 struct IssuedLogin {
     /// The token for the header `Authorization: Bearer TOKEN`. Every machine accepts it.
     token: String,
@@ -78,7 +78,8 @@ struct IssuedLogin {
     remaining_ms: u64,
 }
 
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewToken {
     /// The time until the token expires. The default and the maximum is one day.
@@ -88,13 +89,13 @@ pub(super) struct NewToken {
 /// Exchange a password for a token
 ///
 /// Checking a password is slow on purpose, and an attacker who guesses it can delay the check. Checking a token is fast.
-#[utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
+#[cfg_attr(test, utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
     request_body = Option<NewToken>,
     responses(
         (status = 200, description = "The new token.", body = IssuedLogin),
         (status = 401, description = "The user or the password is wrong."),
     ),
-)]
+))]
 pub(super) async fn token(
     caller: HttpCaller,
     _: Query<NoParameters>,

@@ -10,7 +10,6 @@ use quorate_client::router::{Changes, ReadOptions};
 use quorate_client::{DEFAULT_TIMEOUT, Error};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use utoipa::{IntoParams, ToSchema};
 
 use super::json::{Change, respond, size};
 use super::parameters::key_of;
@@ -23,12 +22,13 @@ const LIMIT_DEFAULT: Limit = Limit(100);
 /// The maximum size of a response. Older changes are left for the next page.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct HistoryParameters {
-    #[param(ignore)]
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(ignore))]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     key: Option<Bytes>,
     /// The maximum number of changes to return. The default is 100.
     limit: Option<Limit>,
@@ -37,7 +37,8 @@ pub(super) struct HistoryParameters {
     before: Option<RevisionParameter>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct History {
     /// The changes, newest first. The last write of an existing key is included even if it was
     /// compacted from the history.
@@ -49,10 +50,10 @@ struct History {
 }
 
 /// Read the past changes of a key
-#[utoipa::path(get, path = "/v1/history/{*key}", tag = "Changes",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/history/{*key}", tag = "Changes",
     params(("key" = String, Path, description = "The key. It may contain slashes."), HistoryParameters),
     responses((status = 200, description = "The past changes of the key.", body = History)),
-)]
+))]
 pub(super) async fn history(
     caller: HttpCaller,
     uri: Uri,
@@ -88,10 +89,10 @@ pub(super) async fn history(
 }
 
 /// Read the past changes of a key given as a query parameter
-#[utoipa::path(get, path = "/v1/history", tag = "Changes",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "Changes",
     params(("key" = String, Query, description = "The key, percent-encoded."), HistoryParameters),
     responses((status = 200, description = "The past changes of the key.", body = History)),
-)]
+))]
 pub(super) async fn history_of_named(
     caller: HttpCaller,
     uri: Uri,

@@ -8,7 +8,6 @@ use quorate_client::router::command::{self, KeyChange};
 use quorate_client::{Key, LeaseId, Value};
 use quorate_protocol::time::Timestamp;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// A JSON response. It ends with a line break, for people who use `curl`.
 pub(super) fn respond(body: &impl Serialize) -> Response {
@@ -30,7 +29,8 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 /// A key: `key` if it is printable UTF-8, and otherwise `key_base64`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct KeyFields {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -46,7 +46,8 @@ impl From<&Key> for KeyFields {
 }
 
 /// A value: `value` if it is printable UTF-8, and otherwise `value_base64`.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct ValueFields {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
@@ -62,7 +63,8 @@ impl From<&Value> for ValueFields {
 }
 
 /// A key with its value.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Item {
     #[serde(flatten)]
     key: KeyFields,
@@ -98,7 +100,8 @@ fn lease_of(item: &command::Item) -> Option<String> {
 }
 
 /// A change of one key, or a published event.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Change {
     change: ChangeKind,
     #[serde(flatten)]
@@ -120,7 +123,8 @@ pub(super) struct Change {
     lease: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 enum ChangeKind {
     Write,
@@ -160,14 +164,9 @@ fn utc(time: Timestamp) -> Option<String> {
 }
 
 /// The response to a change.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Applied {
     /// The revision of the change.
     pub(super) revision: u64,
 }
-
-/// The raw bytes of a value.
-#[derive(ToSchema)]
-#[schema(value_type = String, format = Binary)]
-#[expect(dead_code, reason = "it only describes a body in the OpenAPI document")]
-pub(super) struct RawValue(Vec<u8>);

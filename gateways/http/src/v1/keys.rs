@@ -11,29 +11,32 @@ use quorate_client::router::command::{
 use quorate_client::{Key, Revision};
 use quorate_gateway::PAGE_BYTES;
 use serde::Deserialize;
-use utoipa::IntoParams;
 
-use super::json::{Applied, RawValue, respond};
+use super::json::{Applied, respond};
 use super::parameters::{Consistency, LeaseName, key_of, lifetime_of, read_options};
+#[cfg(test)]
+use super::schemas::{IfAbsent, IfMatch, RawValue};
 use crate::caller::HttpCaller;
 use crate::input::{Flag, Query, RevisionParameter, Time, Upload, etag_revision, is_set};
 use crate::problem::{Code, Problem};
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct ReadParameters {
     /// Reads the key as it was at this revision.
     pub(super) at: Option<RevisionParameter>,
     pub(super) level: Option<Consistency>,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct WriteParameters {
-    #[param(ignore)]
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(ignore))]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     key: Option<Bytes>,
     /// Deletes the key after this time to live.
     ttl: Option<Time>,
@@ -53,7 +56,7 @@ pub(super) struct DeleteParameters {
 }
 
 /// Read a key
-#[utoipa::path(get, path = "/v1/kv/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/kv/{*key}", tag = "Keys",
     params(
         ("key" = String, Path, description = "The key. It may contain slashes."),
         ReadParameters,
@@ -67,7 +70,7 @@ pub(super) struct DeleteParameters {
         (status = 404, description = "The key does not exist."),
         (status = 410, description = "The revision `at` was compacted."),
     ),
-)]
+))]
 pub(super) async fn read(
     caller: HttpCaller,
     uri: Uri,
@@ -104,7 +107,7 @@ pub(super) async fn read_key(
 /// Write a key
 ///
 /// The body is stored unchanged, regardless of its `Content-Type`.
-#[utoipa::path(put, path = "/v1/kv/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(put, path = "/v1/kv/{*key}", tag = "Keys",
     params(("key" = String, Path, description = "The key. It may contain slashes."), WriteParameters, IfMatch, IfAbsent),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
     responses(
@@ -114,7 +117,7 @@ pub(super) async fn read_key(
         (status = 412, description = "A condition was not met."),
         (status = 413, description = "The value is too large."),
     ),
-)]
+))]
 pub(super) async fn write(
     caller: HttpCaller,
     uri: Uri,
@@ -137,11 +140,11 @@ pub(super) async fn write(
 }
 
 /// Write a key given as a query parameter
-#[utoipa::path(put, path = "/v1/kv", tag = "Keys",
+#[cfg_attr(test, utoipa::path(put, path = "/v1/kv", tag = "Keys",
     params(("key" = String, Query, description = "The key, percent-encoded."), WriteParameters, IfMatch, IfAbsent),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
     responses((status = 200, description = "The same responses as for `PUT /v1/kv/{key}`.", body = Applied)),
-)]
+))]
 pub(super) async fn write_named(
     caller: HttpCaller,
     uri: Uri,
@@ -155,14 +158,14 @@ pub(super) async fn write_named(
 /// Delete a key
 ///
 /// To delete all keys with a prefix, use a transaction.
-#[utoipa::path(delete, path = "/v1/kv/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/kv/{*key}", tag = "Keys",
     params(("key" = String, Path, description = "The key. It may contain slashes."), IfMatch),
     responses(
         (status = 200, description = "The key was deleted.", body = Applied),
         (status = 404, description = "The key does not exist."),
         (status = 412, description = "The condition was not met."),
     ),
-)]
+))]
 pub(super) async fn delete(
     caller: HttpCaller,
     uri: Uri,
@@ -183,10 +186,10 @@ pub(super) async fn delete(
 }
 
 /// Delete a key given as a query parameter
-#[utoipa::path(delete, path = "/v1/kv", tag = "Keys",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/kv", tag = "Keys",
     params(("key" = String, Query, description = "The key, percent-encoded."), IfMatch),
     responses((status = 200, description = "The same responses as for `DELETE /v1/kv/{key}`.", body = Applied)),
-)]
+))]
 pub(super) async fn delete_named(
     caller: HttpCaller,
     uri: Uri,
@@ -236,33 +239,6 @@ fn condition_failed(current: Option<Revision>) -> Problem {
 
 fn etag(revision: Revision) -> [(HeaderName, String); 1] {
     [(ETAG, format!("\"{}\"", revision.0))]
-}
-
-#[derive(IntoParams)]
-#[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
-pub(super) struct IfMatch {
-    /// With an ETag, the key must still have this revision (compare-and-swap). With `*`, the key
-    /// must exist.
-    #[param(
-        rename = "If-Match",
-        nullable = false,
-        pattern = r#"^(\*|(W/)?"[0-9]{1,19}"|[0-9]{1,19})$"#
-    )]
-    tag: Option<String>,
-}
-
-#[derive(IntoParams)]
-#[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
-pub(super) struct IfAbsent {
-    /// With `*`, the key must not exist. With an ETag, the key must not have this revision.
-    #[param(
-        rename = "If-None-Match",
-        nullable = false,
-        pattern = r#"^(\*|(W/)?"[0-9]{1,19}"|[0-9]{1,19})$"#
-    )]
-    tag: Option<String>,
 }
 
 /// The value of `If-Match` or `If-None-Match`. A missing key matches no tag.

@@ -9,7 +9,6 @@ use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId};
 use quorate_protocol::time::Millis;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use super::json::{KeyFields, respond};
 use super::parameters::LeaseName;
@@ -17,7 +16,8 @@ use crate::caller::HttpCaller;
 use crate::input::{JsonBody, NoParameters, Query, Time, path_rest};
 use crate::problem::{Code, Problem};
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewLease {
     /// The time to live, counted from each renewal.
@@ -28,7 +28,8 @@ pub(super) struct NewLease {
     key: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Lease {
     id: String,
     /// The lease stays valid for at least this many milliseconds after the request was sent.
@@ -42,10 +43,10 @@ struct Lease {
 ///
 /// The keys attached to a lease are deleted when it expires or is revoked. Renew the lease after
 /// about a third of its time to live.
-#[utoipa::path(post, path = "/v1/leases", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/leases", tag = "Leases and locks",
     request_body = NewLease,
     responses((status = 201, description = "The new lease.", body = Lease)),
-)]
+))]
 pub(super) async fn grant(
     caller: HttpCaller,
     _: Query<NoParameters>,
@@ -73,13 +74,13 @@ async fn new_lease(caller: &HttpCaller, ttl: Time, key: Option<Key>) -> Result<L
 }
 
 /// Read a lease
-#[utoipa::path(get, path = "/v1/leases/{id}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/leases/{id}", tag = "Leases and locks",
     params(("id" = LeaseName, Path)),
     responses(
         (status = 200, description = "The lease.", body = Lease),
         (status = 404, description = "The lease has expired or was revoked."),
     ),
-)]
+))]
 pub(super) async fn describe(
     caller: HttpCaller,
     uri: Uri,
@@ -98,13 +99,13 @@ pub(super) async fn describe(
 }
 
 /// Renew a lease
-#[utoipa::path(post, path = "/v1/leases/{id}/renew", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/leases/{id}/renew", tag = "Leases and locks",
     params(("id" = LeaseName, Path)),
     responses(
         (status = 200, description = "The lease was renewed for its full time to live.", body = Lease),
         (status = 404, description = "The lease has expired or was revoked, and its locks were released."),
     ),
-)]
+))]
 pub(super) async fn renew(
     caller: HttpCaller,
     uri: Uri,
@@ -122,10 +123,10 @@ pub(super) async fn renew(
 /// Revoke a lease
 ///
 /// Deletes the keys attached to the lease, and releases its locks.
-#[utoipa::path(delete, path = "/v1/leases/{id}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/leases/{id}", tag = "Leases and locks",
     params(("id" = LeaseName, Path)),
     responses((status = 204, description = "The lease was revoked, or no longer existed.")),
-)]
+))]
 pub(super) async fn revoke(
     caller: HttpCaller,
     uri: Uri,

@@ -7,12 +7,13 @@ use quorate_client::router::Listing;
 use quorate_client::router::command::{self, CommandError, Get, Range};
 use quorate_client::{Error, Key};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-use super::json::{Item, RawValue, respond};
+use super::json::{Item, respond};
 use super::keys::{ReadParameters, read_key};
 use super::parameters::{Consistency, read_options};
 use super::position::{Scope, StreamPosition};
+#[cfg(test)]
+use super::schemas::RawValue;
 use crate::caller::HttpCaller;
 use crate::input::{Flag, Limit, Query, RevisionParameter, is_set};
 use crate::problem::{Code, Problem};
@@ -22,15 +23,16 @@ const LIMIT_DEFAULT: Limit = Limit(1_000);
 /// A page ends early once it has this size.
 const PAGE_BYTES: usize = 512 << 10;
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct ListParameters {
     /// Lists the keys with this prefix. The default is all keys.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     prefix: Option<Bytes>,
     /// Starts the list at this key.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     from: Option<Bytes>,
     /// The maximum number of keys in this page. The default is 1,000. A page with large values has
     /// fewer keys.
@@ -44,12 +46,13 @@ pub(super) struct ListParameters {
     level: Option<Consistency>,
     /// Reads this one key instead of a list, like `GET /v1/kv/{key}`. Use it for keys that cannot
     /// be written in a URL path.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     key: Option<Bytes>,
 }
 
 /// A page of keys, sorted bytewise.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Page {
     items: Vec<Item>,
     /// The value to pass as `page` to get the next page, or `null` on the last page.
@@ -65,14 +68,14 @@ struct Page {
 ///
 /// All pages come from the same snapshot, which is taken when the first page is read. The list
 /// has only the keys that the user may read, and fails only if the user may read none of the prefix.
-#[utoipa::path(get, path = "/v1/kv", tag = "Keys",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/kv", tag = "Keys",
     params(ListParameters),
     responses(
         (status = 200, description = "A page of keys, or the value if `key` was given.",
             content((Page = "application/json"), (RawValue = "application/octet-stream"))),
         (status = 410, description = "The revision of the first page was compacted. Start the list again."),
     ),
-)]
+))]
 pub(super) async fn list(
     caller: HttpCaller,
     headers: HeaderMap,

@@ -11,7 +11,6 @@ use quorate_client::router::{
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision, Value};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::{IntoParams, ToSchema};
 
 use super::json::{KeyFields, ValueFields, respond};
 use super::parameters::LeaseName;
@@ -25,9 +24,10 @@ const VALUE_BYTES_MAX: usize = 1_024;
 /// The maximum time that one request can wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct LockParameters {
     /// The caller's lease. The lock is released when the lease expires, so keep renewing it, even
     /// while waiting for the lock.
@@ -38,15 +38,17 @@ pub(super) struct LockParameters {
     value: Option<String>,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct UnlockParameters {
     /// The lease with which the lock was taken.
     lease: LeaseName,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Lock {
     /// The holder's key. It exists for as long as the lock is held.
     #[serde(flatten)]
@@ -55,7 +57,8 @@ struct Lock {
     token: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Holder {
     #[serde(flatten)]
     lock: Lock,
@@ -66,13 +69,13 @@ struct Holder {
 }
 
 /// See who holds a lock
-#[utoipa::path(get, path = "/v1/locks/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/locks/{*name}", tag = "Leases and locks",
     params(("name" = String, Path)),
     responses(
         (status = 200, description = "The holder of the lock.", body = Holder),
         (status = 404, description = "Nobody holds the lock."),
     ),
-)]
+))]
 pub(super) async fn holder(
     caller: HttpCaller,
     uri: Uri,
@@ -92,14 +95,14 @@ pub(super) async fn holder(
 /// It is safe to repeat the request with the same lease: it returns the same fencing token, or
 /// keeps the caller's place in the queue. If the connection breaks, the caller stays in the queue
 /// until the lease expires or the lock is released.
-#[utoipa::path(post, path = "/v1/locks/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/locks/{*name}", tag = "Leases and locks",
     params(("name" = String, Path), LockParameters),
     responses(
         (status = 200, description = "The caller holds the lock.", body = Lock),
         (status = 409, description = "Another client holds the lock, or the lease has expired or \
             was revoked. The caller is not in the queue."),
     ),
-)]
+))]
 pub(super) async fn lock(
     caller: HttpCaller,
     uri: Uri,
@@ -160,13 +163,13 @@ pub(super) async fn lock(
 }
 
 /// Release a lock, or leave its queue
-#[utoipa::path(delete, path = "/v1/locks/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/locks/{*name}", tag = "Leases and locks",
     params(("name" = String, Path), UnlockParameters),
     responses(
         (status = 204, description = "The lock was released."),
         (status = 404, description = "This lease neither holds the lock nor waits for it."),
     ),
-)]
+))]
 pub(super) async fn unlock(
     caller: HttpCaller,
     uri: Uri,
@@ -182,13 +185,13 @@ pub(super) async fn unlock(
 }
 
 /// See who leads an election
-#[utoipa::path(get, path = "/v1/elections/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/elections/{*name}", tag = "Leases and locks",
     params(("name" = String, Path)),
     responses(
         (status = 200, description = "The leader, with its value.", body = Holder),
         (status = 404, description = "There is no leader."),
     ),
-)]
+))]
 pub(super) async fn leader(
     caller: HttpCaller,
     uri: Uri,
@@ -200,13 +203,13 @@ pub(super) async fn leader(
 /// Campaign in an election
 ///
 /// An election is the lock with the same name. The leader's `value` is fixed when it campaigns.
-#[utoipa::path(post, path = "/v1/elections/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/elections/{*name}", tag = "Leases and locks",
     params(("name" = String, Path), LockParameters),
     responses(
         (status = 200, description = "The caller is the leader.", body = Lock),
         (status = 409, description = "The same as for `POST /v1/locks/{name}`."),
     ),
-)]
+))]
 pub(super) async fn elect(
     caller: HttpCaller,
     uri: Uri,
@@ -216,13 +219,13 @@ pub(super) async fn elect(
 }
 
 /// Resign, or stop campaigning
-#[utoipa::path(delete, path = "/v1/elections/{*name}", tag = "Leases and locks",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/elections/{*name}", tag = "Leases and locks",
     params(("name" = String, Path), UnlockParameters),
     responses(
         (status = 204, description = "The caller is no longer the leader or a candidate."),
         (status = 404, description = "This lease is neither the leader nor a candidate."),
     ),
-)]
+))]
 pub(super) async fn resign(
     caller: HttpCaller,
     uri: Uri,

@@ -1,5 +1,5 @@
-//! The API below `/v1`; see `docs/reference/http-api.md`. The routes and the OpenAPI document are generated from the
-//! same declarations, so the doc comments on the handlers and their types are the user-facing reference.
+//! The API below `/v1`; see `docs/reference/http-api.md`. A test generates the OpenAPI document from the handlers
+//! and their types, so their doc comments are the user-facing reference.
 //!
 //! The modules are:
 //! * `keys`, `list`, `history`: one key, a page of keys, and the history of a key.
@@ -9,7 +9,7 @@
 //! * `txn`, `leases`, `locks`: transactions, leases and locks.
 //! * `cluster`: the cluster status, its events, and login tokens.
 //! * `json`, `parameters`: the JSON types and the parameters that several handlers share.
-//! * `openapi`: the parts of the OpenAPI document that belong to no handler.
+//! * `schemas`, `openapi`: that test, and the parts of the document that belong to no handler.
 
 mod keys;
 mod operations;
@@ -23,46 +23,42 @@ mod locks;
 mod cluster;
 mod json;
 mod parameters;
+#[cfg(test)]
+mod schemas;
+#[cfg(test)]
 mod openapi;
 
 use std::sync::Arc;
 
 use axum::Router;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
+use axum::routing::{get, post};
 
 use crate::gateway::Gateway;
 
-/// The routes of the API, and its OpenAPI document.
-pub(crate) struct Api {
-    pub(crate) routes: Router<Arc<Gateway>>,
-    pub(crate) document: String,
-}
+/// The OpenAPI document. It is generated ahead of time, because the generator takes long to compile.
+pub(crate) const DOCUMENT: &str = include_str!("../../../../docs/reference/openapi.json");
 
-impl Api {
-    pub(crate) fn new() -> Self {
-        let (routes, document) = OpenApiRouter::with_openapi(openapi::head())
-            .routes(routes!(keys::read, keys::write, keys::delete))
-            .routes(routes!(list::list, keys::write_named, keys::delete_named))
-            .routes(routes!(operations::add))
-            .routes(routes!(operations::expire))
-            .routes(routes!(operations::keep))
-            .routes(routes!(operations::ttl))
-            .routes(routes!(operations::publish))
-            .routes(routes!(history::history))
-            .routes(routes!(history::history_of_named))
-            .routes(routes!(watch::watch))
-            .routes(routes!(txn::txn))
-            .routes(routes!(leases::grant))
-            .routes(routes!(leases::describe, leases::revoke))
-            .routes(routes!(leases::renew))
-            .routes(routes!(locks::holder, locks::lock, locks::unlock))
-            .routes(routes!(locks::leader, locks::elect, locks::resign))
-            .routes(routes!(cluster::status))
-            .routes(routes!(cluster::list_events))
-            .routes(routes!(cluster::whoami))
-            .routes(routes!(cluster::token))
-            .split_for_parts();
-        Self { routes, document: openapi::finish(&document) }
-    }
+/// Returns the routes of the API. Each handler must also be listed in `openapi`.
+pub(crate) fn routes() -> Router<Arc<Gateway>> {
+    Router::new()
+        .route("/v1/kv/{*key}", get(keys::read).put(keys::write).delete(keys::delete))
+        .route("/v1/kv", get(list::list).put(keys::write_named).delete(keys::delete_named))
+        .route("/v1/add/{*key}", post(operations::add))
+        .route("/v1/expire/{*key}", post(operations::expire))
+        .route("/v1/keep/{*key}", post(operations::keep))
+        .route("/v1/ttl/{*key}", get(operations::ttl))
+        .route("/v1/publish/{*key}", post(operations::publish))
+        .route("/v1/history/{*key}", get(history::history))
+        .route("/v1/history", get(history::history_of_named))
+        .route("/v1/watch", get(watch::watch))
+        .route("/v1/txn", post(txn::txn))
+        .route("/v1/leases", post(leases::grant))
+        .route("/v1/leases/{id}", get(leases::describe).delete(leases::revoke))
+        .route("/v1/leases/{id}/renew", post(leases::renew))
+        .route("/v1/locks/{*name}", get(locks::holder).post(locks::lock).delete(locks::unlock))
+        .route("/v1/elections/{*name}", get(locks::leader).post(locks::elect).delete(locks::resign))
+        .route("/v1/status", get(cluster::status))
+        .route("/v1/events", get(cluster::list_events))
+        .route("/v1/whoami", get(cluster::whoami))
+        .route("/v1/token", post(cluster::token))
 }

@@ -1,10 +1,11 @@
-//! The parts of the OpenAPI document that belong to no handler.
+//! Generates `docs/reference/openapi.json`.
 
 use quorate_admin::json::to_json;
 use serde_json::{Map, Value as Json, json};
-use utoipa::OpenApi;
+use utoipa::{OpenApi, ToSchema};
 
 use super::parameters::{Consistency, LeaseName};
+use super::{DOCUMENT, cluster, history, keys, leases, list, locks, operations, txn, watch};
 use crate::input::{Flag, Limit, RevisionParameter, Time};
 use crate::problem::{CONTENT_TYPE_PROBLEM, Problem};
 
@@ -18,16 +19,66 @@ use crate::problem::{CONTENT_TYPE_PROBLEM, Problem};
             authenticate with a TLS client certificate.",
         license(name = "MIT OR Apache-2.0"),
     ),
+    paths(
+        keys::read,
+        keys::write,
+        keys::delete,
+        list::list,
+        keys::write_named,
+        keys::delete_named,
+        operations::add,
+        operations::expire,
+        operations::keep,
+        operations::ttl,
+        operations::publish,
+        history::history,
+        history::history_of_named,
+        watch::watch,
+        txn::txn,
+        leases::grant,
+        leases::describe,
+        leases::revoke,
+        leases::renew,
+        locks::holder,
+        locks::lock,
+        locks::unlock,
+        locks::leader,
+        locks::elect,
+        locks::resign,
+        cluster::status,
+        cluster::list_events,
+        cluster::whoami,
+        cluster::token,
+    ),
     components(schemas(Problem, Time, RevisionParameter, Limit, Flag, Consistency, LeaseName))
 )]
-struct Head;
+struct Api;
 
-pub(super) fn head() -> utoipa::openapi::OpenApi {
-    Head::openapi()
+impl utoipa::PartialSchema for LeaseName {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        utoipa::openapi::ObjectBuilder::new()
+            .schema_type(utoipa::openapi::Type::String)
+            .description(Some("The id of a lease, as returned by `POST /v1/leases`."))
+            .pattern(Some(r"^l[1-9][0-9]{0,18}(\.([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?)?$"))
+            .into()
+    }
+}
+
+impl ToSchema for LeaseName {}
+
+#[test]
+fn the_document_in_the_repository_is_current() {
+    let generated = finish(&Api::openapi());
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
+        std::fs::write(file, generated).unwrap();
+    } else {
+        assert!(generated == DOCUMENT, "run this with UPDATE_GOLDENFILES=1");
+    }
 }
 
 /// Adds the security schemes and the error responses that all operations share.
-pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> String {
+fn finish(document: &utoipa::openapi::OpenApi) -> String {
     let mut document = to_json(document);
     document["components"]["securitySchemes"] = json!({
         "password": { "type": "http", "scheme": "basic" },

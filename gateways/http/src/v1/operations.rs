@@ -5,27 +5,30 @@ use axum::response::Response;
 use quorate_client::router::command::{Add, Lifetime, Operation, OperationResult, Put, Txn};
 use quorate_client::{Client, TimeToLive};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-use super::json::{Applied, RawValue, respond};
-use super::keys::{IfAbsent, IfMatch, apply, no_such_key};
+use super::json::{Applied, respond};
+use super::keys::{apply, no_such_key};
 use super::parameters::key_of;
+#[cfg(test)]
+use super::schemas::{IfAbsent, IfMatch, RawValue};
 use crate::caller::HttpCaller;
 use crate::input::{NoParameters, Query, Time, Upload};
 use crate::problem::{Code, Problem};
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct AddParameters {
     /// The integer to add. A negative one subtracts. The default is 1.
-    #[param(pattern = "^-?[0-9]{1,18}$")]
+    #[cfg_attr(test, param(pattern = "^-?[0-9]{1,18}$"))]
     amount: Option<String>,
     /// The time to live if this request creates the key. An existing key keeps its TTL.
     ttl: Option<Time>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Counter {
     /// The new value of the counter.
     value: i64,
@@ -35,14 +38,14 @@ struct Counter {
 /// Add to a counter
 ///
 /// A counter is a key whose value is a decimal integer. A missing key counts as 0.
-#[utoipa::path(post, path = "/v1/add/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/add/{*key}", tag = "Keys",
     params(("key" = String, Path), AddParameters, IfMatch, IfAbsent),
     responses(
         (status = 200, description = "The counter was changed.", body = Counter),
         (status = 412, description = "The condition was not met."),
         (status = 422, description = "The value is not an integer, or the sum would overflow."),
     ),
-)]
+))]
 pub(super) async fn add(
     caller: HttpCaller,
     uri: Uri,
@@ -62,23 +65,24 @@ pub(super) async fn add(
     Ok(respond(&Counter { value, revision: result.revision.0 }))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct ExpireParameters {
     /// The new time to live.
     ttl: Time,
 }
 
 /// Set the TTL of a key
-#[utoipa::path(post, path = "/v1/expire/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/expire/{*key}", tag = "Keys",
     params(("key" = String, Path), ExpireParameters, IfMatch),
     responses(
         (status = 200, description = "The key has the new TTL, and its old value.", body = Applied),
         (status = 412, description = "The condition was not met."),
         (status = 404, description = "The key does not exist."),
     ),
-)]
+))]
 pub(super) async fn expire(
     caller: HttpCaller,
     uri: Uri,
@@ -89,14 +93,14 @@ pub(super) async fn expire(
 }
 
 /// Remove the TTL of a key
-#[utoipa::path(post, path = "/v1/keep/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/keep/{*key}", tag = "Keys",
     params(("key" = String, Path), IfMatch),
     responses(
         (status = 200, description = "The key no longer expires.", body = Applied),
         (status = 412, description = "The condition was not met."),
         (status = 404, description = "The key does not exist."),
     ),
-)]
+))]
 pub(super) async fn keep(
     caller: HttpCaller,
     uri: Uri,
@@ -118,7 +122,8 @@ async fn set_lifetime(
     Ok(respond(&Applied { revision }))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Remaining {
     /// The key lives for at least this many milliseconds after the request was sent. `null` if it
     /// does not expire.
@@ -126,13 +131,13 @@ struct Remaining {
 }
 
 /// Read the remaining TTL of a key
-#[utoipa::path(get, path = "/v1/ttl/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/ttl/{*key}", tag = "Keys",
     params(("key" = String, Path)),
     responses(
         (status = 200, description = "The key exists.", body = Remaining),
         (status = 404, description = "The key does not exist."),
     ),
-)]
+))]
 pub(super) async fn ttl(
     caller: HttpCaller,
     uri: Uri,
@@ -150,14 +155,14 @@ pub(super) async fn ttl(
 /// Publish an event
 ///
 /// No key is changed. Watches on the key receive the body if they ask for events.
-#[utoipa::path(post, path = "/v1/publish/{*key}", tag = "Keys",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/publish/{*key}", tag = "Keys",
     params(("key" = String, Path), IfMatch),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The event was published.", body = Applied),
         (status = 412, description = "The condition was not met."),
     ),
-)]
+))]
 pub(super) async fn publish(
     caller: HttpCaller,
     uri: Uri,

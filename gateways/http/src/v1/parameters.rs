@@ -10,7 +10,6 @@ use quorate_client::router::command::Lifetime;
 use quorate_client::router::{Level, ReadOptions};
 use quorate_client::{Key, LeaseId};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use crate::caller::HttpCaller;
 use crate::input::{Time, number, path_rest};
@@ -47,9 +46,10 @@ pub(super) fn lifetime_of(
 
 /// The consistency level of a read. A `stale` read may miss recent writes, but works without a
 /// majority.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Level)]
+#[cfg_attr(test, schema(as = Level))]
 pub(super) enum Consistency {
     Linearizable,
     Stale,
@@ -76,18 +76,6 @@ pub(super) struct LeaseName {
     /// A key of the shard that stores the lease. `None` means the first shard.
     pub(super) key: Option<Key>,
 }
-
-impl utoipa::PartialSchema for LeaseName {
-    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
-        utoipa::openapi::ObjectBuilder::new()
-            .schema_type(utoipa::openapi::Type::String)
-            .description(Some("The id of a lease, as returned by `POST /v1/leases`."))
-            .pattern(Some(r"^l[1-9][0-9]{0,18}(\.([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?)?$"))
-            .into()
-    }
-}
-
-impl ToSchema for LeaseName {}
 
 impl TryFrom<String> for LeaseName {
     type Error = String;

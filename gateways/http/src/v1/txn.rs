@@ -12,7 +12,6 @@ use quorate_client::{Key, Revision, Value};
 use quorate_gateway::{answer_bytes, result_bytes};
 use quorate_protocol::list;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::json::{Item, respond};
 use super::parameters::{LeaseName, lifetime_of};
@@ -22,13 +21,14 @@ use crate::problem::{Code, Problem};
 
 /// A transaction. If all conditions hold, `then` runs; otherwise `else` runs. A transaction may
 /// change each key only once.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({
+#[cfg_attr(test, schema(examples(json!({
     "if": [{ "key": "stock", "value": "1" }],
     "then": [{ "write": { "key": "stock", "value": "0" } }],
     "else": [{ "read": { "key": "stock" } }]
-})))]
+}))))]
 pub(super) struct Transaction {
     #[serde(rename = "if", default, deserialize_with = "list::at_most::<_, _, OPERATIONS_MAX>")]
     conditions: Vec<Condition>,
@@ -39,7 +39,8 @@ pub(super) struct Transaction {
 }
 
 /// A key, and exactly one comparison to apply to it.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Condition {
     key: Option<String>,
@@ -59,10 +60,11 @@ struct Condition {
 }
 
 /// A revision, as a number or as an ETag. Languages with only one type of number may write it as `5.0`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "expected a revision, such as 42, or the ETag of a key")]
 enum RevisionField {
-    #[schema(value_type = u64)]
+    #[cfg_attr(test, schema(value_type = u64))]
     Number(f64),
     Tag(String),
 }
@@ -83,7 +85,8 @@ impl RevisionField {
 }
 
 /// One operation of a transaction. Set exactly one of the fields.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Operation {
     read: Option<Keys>,
@@ -101,7 +104,8 @@ struct Operation {
 }
 
 /// One key, or all keys with a prefix.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Keys {
     key: Option<String>,
@@ -109,7 +113,8 @@ struct Keys {
     prefix: Option<String>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Write {
     key: Option<String>,
@@ -122,7 +127,8 @@ struct Write {
 }
 
 /// Adds to a counter. A missing key counts as 0.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Addition {
     key: Option<String>,
@@ -133,7 +139,8 @@ struct Addition {
     ttl: Option<Time>,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Expire {
     key: Option<String>,
@@ -141,14 +148,16 @@ struct Expire {
     ttl: Time,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Keep {
     key: Option<String>,
     key_base64: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TransactionResult {
     /// Whether all conditions held.
     held: bool,
@@ -157,9 +166,10 @@ struct TransactionResult {
     results: Vec<OperationJson>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-#[schema(as = OperationResult)]
+#[cfg_attr(test, schema(as = OperationResult))]
 enum OperationJson {
     Items(Vec<Item>),
     Written(bool),
@@ -173,10 +183,10 @@ enum OperationJson {
 ///
 /// The status code is 200 whether or not the conditions held, so check the field `held`. A
 /// cross-shard transaction cannot have an `else` branch.
-#[utoipa::path(post, path = "/v1/txn", operation_id = "transaction", tag = "Keys",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/txn", operation_id = "transaction", tag = "Keys",
     request_body = Transaction,
     responses((status = 200, description = "The transaction ran.", body = TransactionResult)),
-)]
+))]
 pub(super) async fn txn(
     caller: HttpCaller,
     _: Query<NoParameters>,

@@ -16,7 +16,6 @@ use quorate_gateway::PAGE_BYTES;
 use quorate_transport::admission::limits::GATEWAY_REQUEST_BYTES;
 use serde::Deserialize;
 use tokio::time::timeout;
-use utoipa::IntoParams;
 
 use super::json::{self, Change};
 use super::position::{Scope, StreamPosition};
@@ -41,15 +40,16 @@ const GONE: &str = "gone";
 /// Browsers reconnect after half a second.
 const RETRY: &str = "retry: 500\n";
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct WatchParameters {
     /// Watches the keys with this prefix. The default is all keys.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     prefix: Option<Bytes>,
     /// Watches only this key.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(test, param(value_type = Option<String>))]
     key: Option<Bytes>,
     /// Starts after the `position` of a list, the id of an event, or a revision. By default, the
     /// watch starts at the current revision.
@@ -63,7 +63,7 @@ pub(super) struct WatchParameters {
 /// The first event is `ready`. After that, each change is an unnamed event whose data is a
 /// `Change`. If the stream cannot continue, its last event is `end`, whose data is a `Problem`. A
 /// client that reconnects to any machine with the last event id receives every change exactly once.
-#[utoipa::path(get, path = "/v1/watch", tag = "Changes",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/watch", tag = "Changes",
     params(
         WatchParameters,
         ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Overrides \
@@ -74,7 +74,7 @@ pub(super) struct WatchParameters {
         (status = 410, description = "The requested changes were compacted. List the keys, then \
             watch from the `position` of that list."),
     ),
-)]
+))]
 pub(super) async fn watch(
     caller: HttpCaller,
     headers: HeaderMap,

@@ -6,6 +6,8 @@ mod locks;
 mod access;
 mod examples;
 
+use std::collections::BTreeSet;
+
 use quorate_harness::attacks::web;
 use quorate_harness::{Fleet, free_address, wait_until};
 
@@ -27,15 +29,18 @@ fn put(http: &str, key: &str, value: &str) -> u64 {
 }
 
 #[test]
-fn the_openapi_document_in_the_repository_is_current() {
+fn each_path_of_the_openapi_document_has_exactly_its_methods() {
     let (_fleet, http) = start(&[]);
-    let response = web::get(&http, "/v1/openapi.json", "");
-    let file = quorate_tidy::root().join("docs/reference/openapi.json");
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        std::fs::write(&file, web::body(&response)).unwrap();
+    let document = web::json(&web::get(&http, "/v1/openapi.json", ""), 200);
+    let paths = document["paths"].as_object().unwrap();
+    assert!(paths.contains_key("/v1/kv/{key}"));
+    for (path, operations) in paths {
+        let request = format!("PATCH {}", path.replace(['{', '}'], ""));
+        let response = web::call(&http, &request, "", "").1.to_lowercase();
+        let allowed = response.lines().find_map(|line| line.strip_prefix("allow: "));
+        let allowed = allowed.unwrap_or_else(|| panic!("{request}: {response}")).split(',');
+        let routed = BTreeSet::from_iter(allowed.filter(|method| *method != "head"));
+        let documented = operations.as_object().unwrap().keys().map(String::as_str);
+        assert_eq!(routed, BTreeSet::from_iter(documented), "{path}");
     }
-    assert!(
-        std::fs::read_to_string(file).unwrap() == web::body(&response),
-        "run this with UPDATE_GOLDENFILES=1"
-    );
 }
