@@ -149,6 +149,16 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
 }
 
 #[test]
+fn a_client_with_tls_is_told_that_a_machine_has_none() {
+    let secured = Machine::start();
+    let plain = Fleet::founded(1);
+    let read = ["read", "k", "--tls", "quorate-certs/machine", "--server", &plain.addresses[0]];
+    let output = quorate(secured.path(), &read).output().unwrap();
+    assert_eq!(output.status.code(), Some(5));
+    assert!(stderr(&output).contains("the peer does not use TLS"), "{}", stderr(&output));
+}
+
+#[test]
 fn garbage_and_replayed_handshakes_do_nothing() {
     let machine = Machine::start();
     // Records everything that a client sends during one call.

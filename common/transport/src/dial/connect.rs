@@ -158,8 +158,8 @@ impl ConnectError {
 
     fn hung_up(address: &str) -> Self {
         Self::Busy(format!(
-            "{address} closed the connection immediately; it is shutting down, has too many connections, has different TLS \
-             settings from this process, or is not Quorate"
+            "{address} closed the connection immediately; it has too many connections, is shutting down, is a tunnel or \
+             proxy whose target is down, or is not Quorate"
         ))
     }
 

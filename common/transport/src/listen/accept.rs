@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::certificate::REVOKED;
 use super::keeper::KeeperInbox;
-use super::port::{AcceptError, Port, in_time, secure};
+use super::port::{AcceptError, Port, drain, in_time, secure};
 use crate::Message;
 use crate::admission::account::accounts;
 use crate::admission::audit::{self, Origin};
@@ -272,17 +272,7 @@ impl Acceptor {
         peer: Option<Principal>,
         slot: Slot,
     ) -> Result<(Hello, DialPurpose), AcceptError> {
-        let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
-            HelloError::Tls => AcceptError::audit(
-                dialer,
-                "TLS is not enabled on this process; start it with --tls DIR",
-            ),
-            HelloError::Garbage(_) => {
-                AcceptError::new(dialer, "the peer does not speak the Quorate protocol")
-            }
-            HelloError::Closed => AcceptError::new(dialer, "the peer closed the connection"),
-            HelloError::Io(error) => AcceptError::from(error),
-        })?;
+        let theirs = read_hello(stream, dialer).await?;
         // Read the relay request even if the hello is refused. Closing with unread input sends a reset, which could
         // discard our refusal before the dialer reads it.
         let request = match theirs.service {
@@ -440,6 +430,30 @@ impl Acceptor {
         dialer.slot = Some(slot);
         Ok(DialPurpose::Calls(who, dialer))
     }
+}
+
+/// Reads a dialer's hello. A dialer that starts TLS instead gets a plain answer, so that it does not take the closed
+/// connection for overload.
+async fn read_hello(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    dialer: Origin,
+) -> Result<Hello, AcceptError> {
+    Err(match hello::read_hello(stream).await {
+        Ok((theirs, _)) => return Ok(theirs),
+        Err(HelloError::Tls) => {
+            let why = "TLS is not enabled on this process; start it with --tls DIR";
+            let refusal = AcceptError::audit(dialer, why);
+            if stream.write_all(hello::MAGIC).await.is_ok() {
+                drain(stream).await;
+            }
+            refusal
+        }
+        Err(HelloError::Garbage(_)) => {
+            AcceptError::new(dialer, "the peer does not speak the Quorate protocol")
+        }
+        Err(HelloError::Closed) => AcceptError::new(dialer, "the peer closed the connection"),
+        Err(HelloError::Io(error)) => AcceptError::from(error),
+    })
 }
 
 /// The error for a dialer that is refused with this status.

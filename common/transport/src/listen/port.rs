@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -323,9 +323,9 @@ pub(crate) async fn in_time<T>(
     timeout(STEP_TIMEOUT, step).await.map_err(late)
 }
 
-/// Reads and discards any further input from a refused dialer. Otherwise a TCP reset could discard the TLS alert that
+/// Reads and discards any further input from a refused dialer. Otherwise a TCP reset could discard the answer that
 /// gives the reason.
-async fn drain(mut stream: TcpStream) {
+pub(crate) async fn drain(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     // Fails if the dialer is gone, which does not matter.
     let _ = stream.shutdown().await;
     let mut rest = [0; 1_024];
