@@ -87,7 +87,8 @@ struct State {
     /// The search for an idle connection continues here, because the oldest ones may all be watches.
     searched: SlotId,
     refusals: u64,
-    refused_at: Option<Instant>,
+    /// When a login has last found no room, and what was lacking.
+    last_refusal: Option<(Instant, &'static str)>,
 }
 
 /// The state of a [`Table`].
@@ -172,7 +173,7 @@ impl Table {
             named: BTreeMap::new(),
             searched: SlotId(0),
             refusals: 0,
-            refused_at: None,
+            last_refusal: None,
         }))
     }
 
@@ -196,9 +197,8 @@ impl Table {
     #[must_use]
     pub fn finding(&self) -> Option<Finding> {
         let state = self.0.lock();
-        state.refused_at.filter(|at| at.elapsed() < REPORTED_FOR)?;
+        let (_, lacking) = state.last_refusal.filter(|(at, _)| at.elapsed() < REPORTED_FOR)?;
         let count = state.connections.slots.len();
-        let lacking = if count >= state.limits.connections { "file descriptors" } else { "memory" };
         Some(kinds::CONNECTIONS_FULL.found(format!(
             "new clients were refused for lack of {lacking}; {count} are connected"
         )))
@@ -319,8 +319,8 @@ impl State {
         while self.used_bytes(charge, occupant.reserved(charge)) > self.limits.connection_bytes {
             if let Err(full) = self.make_room(occupant, (&owner, may_displace), charge) {
                 occupant.was_refused.store(is_user, Ordering::Relaxed);
-                self.refusals += 1;
-                self.refused_at = Some(Instant::now());
+                let lacks_files = self.connections.slots.len() >= self.limits.connections;
+                self.note_refusal(if lacks_files { "file descriptors" } else { "memory" });
                 return Err(full);
             }
         }
@@ -332,6 +332,11 @@ impl State {
             self.limit_growth();
         }
         Ok(LoginCount::First)
+    }
+
+    fn note_refusal(&mut self, lacking: &'static str) {
+        self.refusals += 1;
+        self.last_refusal = Some((Instant::now(), lacking));
     }
 
     /// Takes one connection out of a full table, if one of the exceptions applies to the new one.
@@ -386,6 +391,7 @@ fn is_administrator(who: &Principal) -> bool {
 #[derive(Debug)]
 pub struct Slot {
     occupant: Arc<Occupant>,
+    /// The last place is in the pool. A relayed connection also has one in the table of its relay.
     places: Vec<(Arc<Table>, SlotId)>,
 }
 
@@ -408,8 +414,13 @@ impl Slot {
         let owner = Owner::of(who, self.occupant.source());
         let is_user = !is_administrator(who);
         let mut count = LoginCount::Later;
-        for (table, id) in &self.places {
-            count = table.0.lock().log_in(*id, &self.occupant, (owner.clone(), is_user))?;
+        for (at, (table, id)) in self.places.iter().enumerate() {
+            let placed = table.0.lock().log_in(*id, &self.occupant, (owner.clone(), is_user));
+            // Only the pool's refusals are reported.
+            if let (Err(Full), Some((pool, _))) = (placed, self.places.get(at + 1)) {
+                pool.0.lock().note_refusal("room at a relay");
+            }
+            count = placed?;
         }
         Ok(count)
     }

@@ -332,3 +332,18 @@ fn either_of_two_tables_evicts_a_slot() {
         [0; 2]
     );
 }
+
+#[test]
+fn the_pool_reports_a_client_that_finds_no_room_at_its_relay() {
+    let pool = table(9, 9);
+    let of_relay = table(9, 1);
+    let [first, second] = [(); 2].map(|()| {
+        let mut slot = dial(&of_relay, &NATIVE_PORT);
+        slot.join(&pool).map(|()| slot).unwrap()
+    });
+    first.log_in(&user("bob")).unwrap();
+    assert!(pool.finding().is_none());
+    assert_eq!(second.log_in(&user("bob")), Err(Full));
+    assert!(format!("{:?}", pool.finding()).contains("room at a relay"));
+    assert_eq!(pool.usage().refusals, 1);
+}
