@@ -100,6 +100,27 @@ async fn readyz_fails_while_a_thread_makes_no_progress() {
     machine.stop().unwrap();
 }
 
+#[tokio::test]
+async fn a_thread_that_panics_stops_its_machine_and_not_the_program() {
+    let data = tempfile::tempdir().unwrap();
+    let (hang, hangs) = oneshot::channel();
+    let mut machine = Machine::new(&address(7_114), data.path());
+    machine.node.layers.push(Box::new(Hangs(hangs)));
+    let machine = machine.start().unwrap();
+    connect(&machine).await.write("colour", "green").await.unwrap();
+
+    // The layer panics if its channel delivers a message.
+    let (sender, receiver) = mpsc::channel();
+    sender.send(()).unwrap();
+    hang.send(receiver).unwrap();
+    let error = failure(machine);
+    assert!(matches!(error, Error::Fault(_)), "{error:?}");
+
+    let machine = Machine::new(&address(7_114), data.path()).start().unwrap();
+    assert_eq!(connect(&machine).await.read("colour").await.unwrap(), Some("green".into()));
+    machine.stop().unwrap();
+}
+
 /// Takes the place of the shards layer.
 struct AllowsShards;
 
