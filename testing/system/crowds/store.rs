@@ -159,7 +159,7 @@ impl Store {
             let [cert, key] = files(at);
             // At the default cost, etcd would need minutes for the logins.
             self.start_peer(&format!(
-                "/usr/bin/etcd --name {name} --initial-cluster {} --bcrypt-cost 4 \
+                "etcd --name {name} --initial-cluster {} --bcrypt-cost 4 \
                  --listen-peer-urls http://{server} --initial-advertise-peer-urls http://{server} \
                  --listen-client-urls https://{etcd} --advertise-client-urls https://{etcd} \
                  --cert-file {cert} --key-file {key}",
@@ -196,16 +196,21 @@ impl Store {
                 "user root\npassword_file passwords\nlistener {port} {host}\ncertfile {cert}\nkeyfile {key}\n"
             );
             std::fs::write(self.machines[0].path(name), config).unwrap();
-            self.start_peer(&format!("/usr/sbin/mosquitto -c {name}"));
+            self.start_peer(&format!("mosquitto -c {name}"));
             wait_until("Mosquitto listens", || std::net::TcpStream::connect(&address).is_ok());
         }
     }
 
     fn start_peer(&mut self, line: &str) {
         let at = self.peers.len();
+        let (program, args) = line.split_once(' ').unwrap();
+        // The program may be unpacked anywhere, and the container sees only this directory and the system's.
+        let copy = self.machines[0].path(format!("{program}-{at}"));
+        let found = succeeds(Command::new("sh").args(["-c", &format!("command -v {program}")]));
+        std::fs::copy(found.trim(), &copy).unwrap();
         let launcher = &self.containers[at].launcher;
         let mut command = Command::new(&launcher[0]);
-        command.args(&launcher[1..]).args(line.split_whitespace());
+        command.args(&launcher[1..]).arg(copy).args(args.split_whitespace());
         self.peers.push(Daemon::started(&mut command, self.machines[0].path(format!("peer-{at}"))));
     }
 
