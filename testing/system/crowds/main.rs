@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use quorate_harness::attacks::client::{Api, FRIEND, Outcome};
-use quorate_harness::{is_alive, rss_anon_bytes, stdout};
+use quorate_harness::{SHORT_TIMEOUT, is_alive, rss_anon_bytes, stdout};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{LocalSet, spawn_blocking, spawn_local};
@@ -46,6 +46,7 @@ const ROWS: [(Kind, usize, usize, Option<Program>); 4] = [
 
 const MANY_USERS: usize = 50;
 const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
@@ -173,7 +174,7 @@ impl Row {
             if began.elapsed() > timeout {
                 return None;
             }
-            sleep(Duration::from_millis(50)).await;
+            sleep(POLL_INTERVAL).await;
         }
         Some(began.elapsed())
     }
@@ -245,11 +246,15 @@ impl Writer {
         match self {
             Self::Etcd(client, token) => {
                 let put = Api::Etcd.write(token, KEY, value(number).as_bytes());
-                // A write can fail during a failover.
-                let response = quorate_harness::until("it is written", async || {
-                    client.succeed(put.clone()).await.map_err(|why| why.to_string())
-                });
-                let response: serde_json::Value = serde_json::from_str(&response.await)?;
+                // A write can fail during a failover. If the store stays unavailable, only its own row fails.
+                let deadline = Instant::now() + SHORT_TIMEOUT;
+                let response = loop {
+                    match client.succeed(put.clone()).await {
+                        Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                        response => break response?,
+                    }
+                };
+                let response: serde_json::Value = serde_json::from_str(&response)?;
                 let revision = response["header"]["revision"].as_str().ok_or("no revision")?;
                 crowd.changes.borrow_mut()[number].1 = Some(revision.parse()?);
             }
