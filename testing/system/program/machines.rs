@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use quorate_client::Client;
-use quorate_harness::{Fleet, stderr, stdout, wait_until};
+use quorate_harness::{Fleet, Outside, stderr, stdout, wait_until};
 use quorate_protocol::view::node_beside;
 use rustix::process::Signal;
 
@@ -270,10 +270,13 @@ fn crowded(machine: &str, closed: Range<usize>) -> String {
 #[test]
 fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
     let fleet = Fleet::founded(1);
+    let mut outside = Outside::create();
     // The first connection finds the cluster, the second asks the server, and the third is relayed to the node.
     // Eight attempts take longer than the timeout of one second.
     for closed in [0..1, 1..9, 2..10] {
-        fleet.run_ok(&["status", "--server", &crowded(&fleet.addresses[0], closed)]);
+        let address = outside.forward(&crowded(&fleet.addresses[0], closed.clone()));
+        let status = outside.run(|| fleet.run_ok(&["status", "--server", &address]));
+        assert!(!status.contains("does not answer"), "{closed:?}: {status}");
     }
 }
 
