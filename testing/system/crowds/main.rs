@@ -136,6 +136,9 @@ impl Row {
         latencies.sort();
         let p99 = latencies.get(latencies.len() * 99 / 100).map_or(0, Duration::as_millis);
         let (failures, peak) = (crowd.failures.get(), self.peak_bytes.get() >> 20);
+        if failures > 0 {
+            eprintln!("the last failed attempt: {:.400}", crowd.last_failure.borrow());
+        }
         let [failed_reads, longest_read] =
             [&shared.failed_reads, &shared.longest_read_ms].map(|it| it.load(Relaxed));
         if program == Program::Quorate {
