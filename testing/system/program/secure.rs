@@ -21,6 +21,7 @@ use quorate_transport::admission::limits::HTTP_PORT;
 use quorate_transport::admission::table::pool;
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::tls::MACHINE_NAME;
+use quorate_transport::wire::hello::HELLO_TIMEOUT_MS;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
@@ -267,6 +268,10 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let newest = &silent[silent.len() / 2];
     newest.set_nonblocking(true).unwrap();
     assert!(newest.peek(&mut [0]).is_err(), "alice had to wait for the timeout of the others");
+
+    // The handshakes of a crowd take turns, so each of them can last longer than a hello may.
+    tokio::time::sleep(Duration::from_millis(HELLO_TIMEOUT_MS + 500)).await;
+    assert!(newest.peek(&mut [0]).is_err(), "a slow handshake was closed");
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::certificate::{Issuer, PortTls, Secured};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::Budget;
-use crate::admission::limits::PortKind;
+use crate::admission::limits::{DEVICE_PORT, PortKind};
 use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table, pool};
 use crate::admission::turns::Turns;
@@ -39,7 +39,11 @@ const ACCEPTS_PER_TURN: u32 = 64;
 /// The number of clients that can wait to be accepted.
 const BACKLOG: i32 = 8_192;
 
-/// The timeout for each step of a handshake.
+/// The timeout for the TLS handshake at a gateway. The handshakes of a crowd take turns, so they all finish late, and a short
+/// timeout would fail them all. A silent client loses its place sooner if others need it.
+pub const HANDSHAKE_TIMEOUT: Duration = DEVICE_PORT.grace;
+
+/// The timeout for each step of a handshake in Quorate's own protocol.
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
 /// The pause after the system failed to accept a connection (out of file descriptors, mostly).
@@ -251,26 +255,36 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     kind: &'static PortKind,
     serve: impl Fn(Socket, Arc<Visitor>) -> S + Send + Sync + 'static,
 ) -> ! {
-    let handshake = |stream, dialer: Origin, turns: Arc<Turns<SourceAddress>>| {
-        let tls = tls.clone();
-        async move {
-            prepare_accepted(&stream)?;
-            let Some((tls, audience)) = tls else {
-                return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
-            };
-            let handshake =
-                turns.run_in_steps(SourceAddress::of(dialer.ip()), tls.accept(stream, audience));
-            match in_time(dialer, handshake).await? {
-                Ok(secured) => Ok(secured),
-                Err((stream, why)) => Err(refuse(stream, dialer, why).await),
-            }
-        }
-    };
+    let handshake = |stream, dialer, turns| secure_visitor(stream, dialer, tls.clone(), turns);
     Port::new(listener, kind).serve(handshake, serve).await
 }
 
+/// Configures the socket of a gateway's client, and starts TLS if it is enabled.
+pub(crate) async fn secure_visitor(
+    stream: TcpStream,
+    dialer: Origin,
+    tls: Option<(PortTls, Audience)>,
+    turns: Arc<Turns<SourceAddress>>,
+) -> Result<Secured, AcceptError> {
+    prepare_accepted(&stream)?;
+    let Some((tls, audience)) = tls else {
+        return Ok(Secured::by_cluster(Socket::Left(stream), Principal::Unknown));
+    };
+    let handshake =
+        turns.run_in_steps(SourceAddress::of(dialer.ip()), tls.accept(stream, audience));
+    match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(Ok(secured)) => Ok(secured),
+        Ok(Err((stream, why))) => Err(refuse(stream, dialer, why).await),
+        Err(_) => {
+            let seconds = HANDSHAKE_TIMEOUT.as_secs();
+            let why = format!("the TLS handshake did not finish within {seconds} s");
+            Err(AcceptError::audit(dialer, why))
+        }
+    }
+}
+
 /// Sets the options of an accepted socket.
-pub(crate) fn prepare_accepted(stream: &TcpStream) -> io::Result<()> {
+fn prepare_accepted(stream: &TcpStream) -> io::Result<()> {
     // The kernel would otherwise buffer megabytes for a client that does not read, which count against a container.
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream)
@@ -300,7 +314,7 @@ pub(crate) async fn secure(
 }
 
 /// Ends a connection whose TLS handshake has failed. `why` is `None` if the dialer has hung up.
-pub(crate) async fn refuse(stream: TcpStream, dialer: Origin, why: Option<String>) -> AcceptError {
+async fn refuse(stream: TcpStream, dialer: Origin, why: Option<String>) -> AcceptError {
     let refusal = match why {
         Some(why) => AcceptError::audit(dialer, format_args!("the TLS handshake failed: {why}")),
         None => AcceptError::new(dialer, "the peer closed the connection"),

@@ -10,7 +10,7 @@ use quorate_transport::admission::audit::{self, Origin};
 use quorate_transport::admission::budget::Held;
 use quorate_transport::admission::limits::devices::CONNECT_BYTES_MAX;
 use quorate_transport::listen::browser::Hosts;
-use quorate_transport::listen::devices::HANDSHAKE_TIMEOUT;
+use quorate_transport::listen::port::HANDSHAKE_TIMEOUT;
 use quorate_transport::listen::port::Visitor;
 use quorate_transport::tls::Socket;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
