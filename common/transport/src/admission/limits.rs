@@ -47,9 +47,13 @@ pub const HTTP_PORT: PortKind = PortKind {
 
 pub const ETCD_PORT: PortKind = PortKind::new("etcd", 124 * KIB + GATEWAY_REQUEST_BYTES);
 
+/// The timeout for the TLS handshake at a gateway. The handshakes of a crowd take turns, so they all finish late, and a short
+/// timeout would fail them all. A silent client loses its place sooner if others need it.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A microcontroller needs seconds for TLS, and a whole fleet reconnects at once after an outage.
 pub const DEVICE_PORT: PortKind = PortKind {
-    grace: Duration::from_secs(30),
+    grace: HANDSHAKE_TIMEOUT,
     ..PortKind::new("devices", 45 * KIB + FIRST_SUBSCRIPTIONS_BYTES)
 };
 

@@ -1,8 +1,8 @@
 //! A port for devices: many slow clients, which may support only TLS 1.2 and may be idle for a long time.
 //!
 //! A microcontroller needs seconds for a TLS handshake, and a whole fleet reconnects at once after an outage. Unlike
-//! the other [ports](crate::listen::port), this port therefore lets a handshake keep its place for long. Here a
-//! *handshake* is everything from accepting the connection until the device has logged in.
+//! the other [ports](crate::listen::port), this port therefore gives a handshake a grace that lasts until its timeout.
+//! Here a *handshake* is everything from accepting the connection until the device has logged in.
 
 use std::sync::Arc;
 use std::time::Duration;

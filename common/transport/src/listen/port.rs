@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::certificate::{Issuer, PortTls, Secured};
 use crate::admission::audit::{self, Origin};
 use crate::admission::budget::Budget;
-use crate::admission::limits::{DEVICE_PORT, PortKind};
+use crate::admission::limits::{HANDSHAKE_TIMEOUT, PortKind};
 use crate::admission::owner::SourceAddress;
 use crate::admission::table::{Slot, Table, pool};
 use crate::admission::turns::Turns;
@@ -38,10 +38,6 @@ const ACCEPTS_PER_TURN: u32 = 64;
 
 /// The number of clients that can wait to be accepted.
 const BACKLOG: i32 = 8_192;
-
-/// The timeout for the TLS handshake at a gateway. The handshakes of a crowd take turns, so they all finish late, and a short
-/// timeout would fail them all. A silent client loses its place sooner if others need it.
-pub const HANDSHAKE_TIMEOUT: Duration = DEVICE_PORT.grace;
 
 /// The timeout for each step of a handshake in Quorate's own protocol.
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
