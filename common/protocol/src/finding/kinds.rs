@@ -48,7 +48,8 @@ crate::kinds! {
         "restart it; otherwise it is ready again after ten minutes, or when another machine is drained";
     CONNECTIONS_FULL = "connections_full", Warning, Machine,
         "The machine has refused new clients in the last minute. Those that are connected stay.",
-        "give the machine more memory or a higher open file limit, or spread the clients over more machines or observers";
+        "give the machine more memory or a higher open file limit, or spread the clients over more machines or observers; \
+         if a relay is full, let the clients reach all machines directly";
     DISK_LOW = "disk_low", Warning, Machine,
         "The disk lacks room for a full log, another checkpoint, and 1 GiB. A node stops when its disk is full.",
         "free some disk space, or enlarge the disk; see docs/runbooks/disk-problems.md";
