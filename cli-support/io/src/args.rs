@@ -187,7 +187,7 @@ pub struct ProcessArgs {
     /// The address that other machines and clients connect to, if it differs from the listen address
     #[arg(long, env = "QUORATE_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// The log level: error, warn, info, debug, trace, or a `tracing` filter. The log is written to standard error
+    /// The log level: error, warn, info, debug, trace, or a list such as `info,quorate_node=debug`. The log is written to standard error
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub log: String,
     /// The log format

@@ -14,7 +14,7 @@ use quorate_traces::{ChromeTrace, Options, ProcessIdentity, Recorder};
 use quorate_transport::listen::recording;
 use tracing::Dispatch;
 use tracing_subscriber::Layer;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -32,7 +32,7 @@ const NAME_BYTES_MAX: usize = 48;
 /// The log on standard error, and the trace.
 #[derive(Clone, Debug)]
 pub struct Log {
-    /// A level, or a `tracing` filter.
+    /// A level, or a list such as `info,quorate_node=debug`.
     pub filter: String,
     pub format: Format,
     pub trace: Trace,
@@ -147,22 +147,23 @@ fn file_name(name: &str) -> String {
 }
 
 /// Parses `--log`.
-pub fn parse_filter(level: &str) -> Result<Targets, Error> {
+pub fn parse_filter(levels: &str) -> Result<Targets, Error> {
     // Turn off noisy dependencies. tarpc would log every call, and every missed deadline as an error. h2 would log each
     // malformed frame from an unauthenticated client. The consensus library would log each invalid message from a
     // faulty machine.
-    let filter = match level {
-        "error" | "warn" | "info" | "debug" | "trace" | "off" => {
-            format!("{level},tarpc=off,h2=off,object_store=off,arc_malachitebft=off")
-        }
-        filter => filter.to_owned(),
-    };
-    filter.parse::<Targets>().map_err(|error| {
+    const QUIET: &str = "tarpc=off,h2=off,object_store=off,arc_malachitebft=off";
+    let invalid = |why: String| {
         Error::Config(format!(
-            "--log {level}: {error}; use error, warn, info, debug, trace, or a tracing filter \
-             such as info,quorate_node=debug"
+            "--log {levels}: {why}; use error, warn, info, debug or trace, and add the level of a \
+             module as in info,quorate_node=debug"
         ))
-    })
+    };
+    // `Targets` would take a misspelt level for the name of a module, and would then log nothing.
+    for part in levels.split(',') {
+        let level = part.split_once('=').map_or(part, |(_, level)| level);
+        level.parse::<LevelFilter>().map_err(|_| invalid(format!("'{level}' is not a level")))?;
+    }
+    format!("{QUIET},{levels}").parse::<Targets>().map_err(|error| invalid(error.to_string()))
 }
 
 #[cfg(test)]
@@ -174,6 +175,24 @@ mod tests {
         assert_eq!(file_name("node@[::1]:4747"), "node@[::1]:4747");
         assert_eq!(file_name("a/../é b"), "a_..___b");
         assert_eq!(file_name(&"x".repeat(100)).len(), NAME_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_misspelt_level_is_refused() {
+        for levels in ["degub", "warning", "info,quorate_node", "info,quorate_node=loud"] {
+            let error = parse_filter(levels).unwrap_err().to_string();
+            assert!(error.contains("is not a level"), "{error}");
+        }
+    }
+
+    #[test]
+    fn noisy_dependencies_log_only_if_they_are_named() {
+        let logs = |levels, target| {
+            parse_filter(levels).unwrap().would_enable(target, &tracing::Level::INFO)
+        };
+        assert!(logs("info,quorate::audit=debug", "quorate_node"));
+        assert!(!logs("info,quorate::audit=debug", "tarpc::server"));
+        assert!(logs("warn,tarpc=info", "tarpc::server"));
     }
 
     #[test]

@@ -156,7 +156,7 @@ pub(crate) struct LedgerServe {
     #[arg(long, env = "QUORATE_ROUND_TIMEOUT", value_name = "TIME", default_value = "500ms")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) round_timeout: Duration,
-    /// The log level for standard error: error, warn, info, debug, trace, or a tracing filter
+    /// The log level for standard error: error, warn, info, debug, trace, or a list such as `info,quorate_ledger=debug`
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub(crate) log: String,
     /// The format of the log

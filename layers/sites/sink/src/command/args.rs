@@ -66,7 +66,7 @@ pub struct PostgresSink {
     /// Serve health checks and Prometheus metrics on this address, such as 127.0.0.1:4745
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<String>,
-    /// The log level for standard error: error, warn, info, debug, trace, or a tracing filter
+    /// The log level for standard error: error, warn, info, debug, trace, or a list such as `info,quorate_sink=debug`
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub(crate) log: String,
     /// The format of the log
