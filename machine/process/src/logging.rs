@@ -151,19 +151,29 @@ pub fn parse_filter(levels: &str) -> Result<Targets, Error> {
     // Turn off noisy dependencies. tarpc would log every call, and every missed deadline as an error. h2 would log each
     // malformed frame from an unauthenticated client. The consensus library would log each invalid message from a
     // faulty machine.
-    const QUIET: &str = "tarpc=off,h2=off,object_store=off,arc_malachitebft=off";
-    let invalid = |why: String| {
-        Error::Config(format!(
-            "--log {levels}: {why}; use error, warn, info, debug or trace, and add the level of a \
-             module as in info,quorate_node=debug"
-        ))
-    };
-    // `Targets` would take a misspelt level for the name of a module, and would then log nothing.
-    for part in levels.split(',') {
-        let level = part.split_once('=').map_or(part, |(_, level)| level);
-        level.parse::<LevelFilter>().map_err(|_| invalid(format!("'{level}' is not a level")))?;
+    let quiet =
+        ["tarpc", "h2", "object_store", "arc_malachitebft"].map(|it| (it, LevelFilter::OFF));
+    let mut filter = Targets::new().with_default(LevelFilter::INFO).with_targets(quiet);
+    // The parser of `Targets` would take a misspelt level for the name of a module, and would then log nothing.
+    for part in levels.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        let invalid = || {
+            Error::Config(format!(
+                "--log {levels}: '{part}' is not a level; use error, warn, info, debug or trace, \
+                 and add the level of a module as in info,quorate_node=debug"
+            ))
+        };
+        let is_name = |it: &str| {
+            !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c))
+        };
+        filter = match part.split_once('=') {
+            None => filter.with_default(part.parse::<LevelFilter>().map_err(|_| invalid())?),
+            Some((module, level)) if is_name(module) && is_name(level) => {
+                filter.with_target(module, level.parse::<LevelFilter>().map_err(|_| invalid())?)
+            }
+            Some(_) => return Err(invalid()),
+        };
     }
-    format!("{QUIET},{levels}").parse::<Targets>().map_err(|error| invalid(error.to_string()))
+    Ok(filter)
 }
 
 #[cfg(test)]
@@ -179,17 +189,29 @@ mod tests {
 
     #[test]
     fn a_misspelt_level_is_refused() {
-        for levels in ["degub", "warning", "info,quorate_node", "info,quorate_node=loud"] {
+        for levels in
+            ["degub", "warning", "info,quorate_node", "quorate_node=", "=debug", "[rpc]=debug"]
+        {
             let error = parse_filter(levels).unwrap_err().to_string();
             assert!(error.contains("is not a level"), "{error}");
         }
     }
 
+    /// Whether `--log levels` lets `target` log at the level `info`.
+    fn logs(levels: &str, target: &str) -> bool {
+        parse_filter(levels).unwrap().would_enable(target, &tracing::Level::INFO)
+    }
+
+    #[test]
+    fn the_level_is_info_unless_another_is_given() {
+        for levels in ["", "info,", "quorate_node=debug", "warn, quorate_server=info"] {
+            assert!(logs(levels, "quorate_server"), "{levels}");
+        }
+        assert!(!logs("warn", "quorate_server"));
+    }
+
     #[test]
     fn noisy_dependencies_log_only_if_they_are_named() {
-        let logs = |levels, target| {
-            parse_filter(levels).unwrap().would_enable(target, &tracing::Level::INFO)
-        };
         assert!(logs("info,quorate::audit=debug", "quorate_node"));
         assert!(!logs("info,quorate::audit=debug", "tarpc::server"));
         assert!(logs("warn,tarpc=info", "tarpc::server"));
