@@ -442,7 +442,7 @@ impl Core {
         soundness
     }
 
-    /// Resends rounds to members whose response may have been lost.
+    /// Sends rounds to the members that could not be asked before, or whose call has failed.
     pub(super) fn repeat_rounds(&mut self, step: &mut StepContext<'_>, header: &Append) {
         for round in &mut self.rounds.running {
             if step.now >= round.asked_at + RETRY_INTERVAL {

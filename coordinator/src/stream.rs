@@ -42,6 +42,8 @@ pub(super) struct Stream {
     pub(super) followed: Sequence,
     pub(super) in_flight: u32,
     pub(super) in_flight_max: u32,
+    /// The appends in flight that carry a read round, each with the round's number.
+    rounds_in_flight: Vec<(Sequence, u64)>,
     /// The sequence number of this stream's first append. Acknowledgements of earlier appends are ignored, because the
     /// local log may have changed since those appends were sent.
     opened_at: Sequence,
@@ -74,6 +76,7 @@ impl Stream {
             followed: Sequence(0),
             in_flight: 0,
             in_flight_max: APPENDS_IN_FLIGHT_MAX,
+            rounds_in_flight: Vec::new(),
             opened_at,
             valid_from: opened_at,
             waiting_since: None,
@@ -111,6 +114,13 @@ impl Stream {
     /// Whether another append may be in flight.
     pub(super) fn has_room(&self) -> bool {
         self.in_flight < self.in_flight_max
+    }
+
+    /// Whether to send the read round `number`. A receiver holds back its responses to rounds while it applies a long entry.
+    /// No round is therefore in flight twice, and rounds leave half of the room to entries.
+    pub(super) fn takes_round(&self, number: u64) -> bool {
+        self.rounds_in_flight.len() < self.in_flight_max as usize / 2
+            && self.rounds_in_flight.iter().all(|(_, it)| *it != number)
     }
 
     /// Whether the receiver's response to a read round has been outstanding for at least `time`.
@@ -174,6 +184,13 @@ impl Stream {
         self.waiting_since.get_or_insert(now);
     }
 
+    /// Records that append `sequence` was sent with the read round `number`.
+    pub(super) fn sent_round(&mut self, now: Moment, sequence: Sequence, number: u64) {
+        self.sent(now);
+        self.round_asked_at.get_or_insert(now);
+        self.rounds_in_flight.push((sequence, number));
+    }
+
     /// Handles the response to append `sequence`, or its absence. `next` is the sequence number of the next append.
     /// Returns whether the receiver acknowledged more than before.
     pub(super) fn answered(
@@ -184,6 +201,7 @@ impl Stream {
         tail: EntryId,
         answer: Option<&Appended>,
     ) -> bool {
+        self.rounds_in_flight.retain(|(it, _)| *it != sequence);
         if !matches!(answer, None | Some(Appended::Held { round: None, .. })) {
             self.round_asked_at = None;
         }
@@ -258,6 +276,7 @@ impl Stream {
         }
         self.valid_from = next;
         self.in_flight = 0;
+        self.rounds_in_flight.clear();
         false
     }
 

@@ -294,8 +294,8 @@ impl Streams {
         }
     }
 
-    /// Sends a read round to one member. The append's `prev` is the round's committed entry, and the member must hold
-    /// exactly that entry.
+    /// Sends a read round to one member, if its stream [takes](Stream::takes_round) it. The append's `prev` is the round's
+    /// committed entry, and the member must hold exactly that entry.
     pub(super) fn send_round(
         &mut self,
         step: &mut StepContext<'_>,
@@ -304,9 +304,10 @@ impl Streams {
         round: u64,
     ) {
         let sequence = self.sequence();
-        let Some(stream) = self.peers.get_mut(&node) else { return };
-        stream.sent(step.now);
-        stream.round_asked_at.get_or_insert(step.now);
+        let Some(stream) = self.peers.get_mut(&node).filter(|it| it.takes_round(round)) else {
+            return;
+        };
+        stream.sent_round(step.now, sequence, round);
         let last = header.committed;
         let append = Append { prev: last, round: Some(round), ..header.clone() };
         step.effects.push(Effect::Append { to: node, sequence, append, last });

@@ -252,11 +252,9 @@ impl Runner {
     fn applying(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         while let Some(from) = args.word().map(parse).transpose()? {
-            while let Some(sent) = self.world.oldest(from) {
-                if sent.round.is_none() {
-                    let held = Appended::Held { last: sent.last, round: None, room: true };
-                    output += &self.appended(from, sent, Some(held));
-                }
+            while let Some(sent) = self.world.oldest_of_kind(from, false) {
+                let held = Appended::Held { last: sent.last, round: None, room: true };
+                output += &self.appended(from, sent, Some(held));
             }
         }
         Ok(output)
@@ -272,7 +270,7 @@ impl Runner {
         let from: NodeId = args.take()?;
         let epoch = args.key("epoch")?;
         let number = args.key("number")?;
-        let sent = self.world.oldest_round(from).ok_or("no round is unanswered")?;
+        let sent = self.world.oldest_of_kind(from, true).ok_or("no round is unanswered")?;
         let ours = self.world.store.fingerprint_at(sent.committed.index);
         let holds = match args.word() {
             None => Holds::State(ours.ok_or("ours is not known")?),

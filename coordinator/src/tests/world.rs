@@ -83,9 +83,10 @@ impl World {
         self.sent.get_mut(&node)?.pop_front()
     }
 
-    pub(super) fn oldest_round(&mut self, node: NodeId) -> Option<Sent> {
+    /// Takes the oldest unanswered append that carries a round, or that carries none.
+    pub(super) fn oldest_of_kind(&mut self, node: NodeId, is_round: bool) -> Option<Sent> {
         let sent = self.sent.get_mut(&node)?;
-        let at = sent.iter().position(|sent| sent.round.is_some())?;
+        let at = sent.iter().position(|sent| sent.round.is_some() == is_round)?;
         sent.remove(at)
     }
 
