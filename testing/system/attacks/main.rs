@@ -120,7 +120,10 @@ async fn delete_million(target: Target) -> Outcome<()> {
     let root = connect_as([&target.server], target.alice).await?;
     sleep(Duration::from_secs(1)).await;
     let delete = Operation::Delete(Delete::of(Range::prefix(&"million/".into())));
-    assert_eq!(root.router().txn(Txn::of([delete])).await?.result.deleted(), 1_000_000);
+    // The request first waits for root's turn, because root has just written all these keys.
+    let options = ChangeOptions::default().timeout(Duration::from_secs(60));
+    let committed = root.router().txn_with(Txn::of([delete]), options).await?;
+    assert_eq!(committed.result.deleted(), 1_000_000);
     std::future::pending().await
 }
 
