@@ -187,7 +187,6 @@ impl Stream {
     /// Records that append `sequence` was sent with the read round `number`.
     pub(super) fn sent_round(&mut self, now: Moment, sequence: Sequence, number: u64) {
         self.sent(now);
-        self.round_asked_at.get_or_insert(now);
         self.rounds_in_flight.push((sequence, number));
     }
 

@@ -304,9 +304,12 @@ impl Streams {
         round: u64,
     ) {
         let sequence = self.sequence();
-        let Some(stream) = self.peers.get_mut(&node).filter(|it| it.takes_round(round)) else {
+        let Some(stream) = self.peers.get_mut(&node) else { return };
+        // The answer to an older round may have ended the wait, although this round is in flight.
+        stream.round_asked_at.get_or_insert(step.now);
+        if !stream.takes_round(round) {
             return;
-        };
+        }
         stream.sent_round(step.now, sequence, round);
         let last = header.committed;
         let append = Append { prev: last, round: Some(round), ..header.clone() };
