@@ -70,9 +70,11 @@ impl Connection {
         Self { core, given, cluster: None, timer_at: None, calls: BTreeMap::new(), break_percent }
     }
 
-    /// Returns whether the client has the address of any process besides these.
-    pub(super) fn knows_other_than(&self, ends: &[Endpoint]) -> bool {
-        let known = self.given.iter().chain(self.core.nodes().values());
+    /// Returns whether the client can find `cluster` at any process besides these. It follows a recovery only at the
+    /// addresses that it was given.
+    pub(super) fn knows_other_than(&self, cluster: ClusterId, ends: &[Endpoint]) -> bool {
+        let learnt = self.core.nodes().values().filter(|_| self.cluster == Some(cluster));
+        let known = self.given.iter().chain(learnt);
         known.filter_map(|at| address::end_of(at)).any(|end| !ends.contains(&end))
     }
 }

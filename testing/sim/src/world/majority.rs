@@ -29,7 +29,7 @@ impl World {
         }
         let mut minority: Vec<_> = [self.spare_hosts(), self.spare_servers()].concat();
         // No client can find a majority of which it has never heard, as when a recovery has added its machines.
-        if !self.connections.iter().any(|it| it.knows_other_than(&minority)) {
+        if !self.connections.iter().any(|it| it.knows_other_than(self.plan.cluster, &minority)) {
             minority.clear();
         }
         for end in &minority {
