@@ -72,7 +72,7 @@ fn main() -> ExitCode {
                 let problems = LocalSet::new().block_on(&runtime(), async {
                     Row::new(kind, Store::start(program, users).await).run(size, fitting).await
                 });
-                problems.iter().for_each(|it| eprintln!("{program:?}: {it:.400}"));
+                problems.iter().for_each(|it| eprintln!("{program:?}: {it:.2000}"));
                 has_passed &= problems.is_empty() || program != Program::Quorate;
             }
         }
