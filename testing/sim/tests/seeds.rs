@@ -60,8 +60,15 @@ fn a_few_seeds_run_without_a_violation() {
     ] {
         assert!(seen(event) > 2, "{event}: {figures}");
     }
-    // About one run in 30 recovers without a loss.
-    assert!(seen("setting changed") > 0 && seen("recovered without a loss") > 0, "{figures}");
+    assert!(seen("setting changed") > 0, "{figures}");
+    // Few runs recover without a loss, so some further seeds that do are added.
+    let mut lossless = seen("recovered without a loss");
+    for seed in [223, 261, 291] {
+        let (figures, violation, _) = run_one(Subject::Cluster, seed, false);
+        assert_eq!(violation, None, "seed {seed}");
+        lossless += figures.events.get("recovered without a loss").copied().unwrap_or(0);
+    }
+    assert!(lossless > 2, "only {lossless} runs have recovered without a loss");
 }
 
 /// Regression test: the only address that the clients were given is taken away, before they have followed a recovery.
