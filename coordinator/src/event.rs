@@ -46,7 +46,7 @@ pub enum Event {
     Copied { done: bool },
     /// More bytes of a long append, pull or snapshot have crossed the link to this node.
     Transferring { node: NodeId },
-    /// The local state has applied more entries.
+    /// The local state has applied more entries, or another slice of the entry after `through`.
     Applied {
         through: EntryId,
         /// The result of each request among the entries, in order.

@@ -453,6 +453,10 @@ impl Core {
         self.streams.tick(step, &self.settings, &header);
         if self.is_activated() {
             self.resign_if_stuck(step);
+            // Applying the last entries can take long, and the server must not take the members for silent meanwhile.
+            if step.now >= self.reported_at + self.settings.update_interval_ms {
+                self.report_live(step);
+            }
         }
         if !self.is_serving() {
             return;
@@ -464,9 +468,6 @@ impl Core {
             self.orderer.expire_lease(lease, revoke, step.replica.store);
         }
         self.orderer.own.extend(history);
-        if step.now >= self.reported_at + self.settings.update_interval_ms {
-            self.report_live(step);
-        }
         self.consider_members(step);
     }
 

@@ -16,7 +16,9 @@ impl Core {
         let is_fresh = |stream: &Stream| stream.last_ack.is_some_and(|at| step.now <= at + fresh);
         let live = self.streams.peers.iter().filter(|(_, stream)| is_fresh(stream));
         let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
-        let shard = step.replica.store.and_then(Store::shard_identity);
+        // Until the coordinator serves, its state may be older than the identity that the registry has.
+        let shard =
+            step.replica.store.filter(|_| self.is_serving()).and_then(Store::shard_identity);
         let live =
             Live { claim: self.claim(), positions: positions.collect(), shard, worked_at: None };
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));

@@ -338,6 +338,7 @@ impl Core {
                 self.membership.activated(step.now, &self.active, &view);
                 self.active = view.members.clone();
                 self.phase = Phase::Finishing;
+                self.reported_at = step.now;
                 step.effects.push(Effect::Activated(view));
                 self.advance(step);
             }

@@ -148,6 +148,10 @@ impl Driver {
             let event = CoordinatorEvent::Applied { through: applied, replies };
             self.work.push_back(QueuedEvent::Coordinator(event));
             self.state_changed();
+        } else if progress.is_within_entry() {
+            // A new coordinator would otherwise resign while it applies a long entry.
+            let event = CoordinatorEvent::Applied { through: applied, replies };
+            self.work.push_back(QueuedEvent::Coordinator(event));
         }
     }
 

@@ -97,6 +97,20 @@ fn an_entry_that_takes_many_slices_begins_once() {
 }
 
 #[test]
+fn the_coordinator_hears_of_each_slice() {
+    let mut driver = driver();
+    let long = EntryId::new(1, 1);
+    let delete = Operation::Delete(Delete::of(Range::Key("a".into())));
+    driver.applying.written.push_back(Entry::of(long, Command::Txn(Txn::of(vec![delete; 20_000]))));
+    driver.applying.through = long;
+    driver.apply(&mut Times::default());
+    assert!(matches!(
+        driver.work.back(),
+        Some(QueuedEvent::Coordinator(CoordinatorEvent::Applied { through: EntryId::ZERO, .. }))
+    ));
+}
+
+#[test]
 fn an_entry_that_was_read_before_its_commit_is_not_used() {
     let mut driver = driver();
     let mut times = Times::default();
