@@ -26,7 +26,8 @@ use crate::time::DEFAULT_TIMEOUT;
 /// The placeholder shard id that is used when the client talks to a single cluster and has no shard map.
 const ONLY: ShardId = ShardId(0);
 
-/// The number of polls for which a watch waits for keys to arrive at a resumed shard. They take about three seconds.
+/// The number of polls for which a watch waits for keys that [may be on their way](Watcher::may_be_early) to a shard. They
+/// take about three seconds.
 const EARLY_POLLS_MAX: u32 = 90;
 
 type Calls = BTreeMap<ShardId, (Poll, BoxFuture<'static, Result<WatchReply, Error>>)>;

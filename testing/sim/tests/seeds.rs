@@ -128,6 +128,12 @@ fn the_same_seed_of_shards_gives_the_same_trace() {
     }
 }
 
+/// Regression test: a watch follows keys back to a former owner, and arrives before them.
+#[test]
+fn a_watch_waits_for_keys_that_return_to_a_shard() {
+    assert_eq!(run_one(Subject::Shards, 179_944_214_306_675, false).1, None);
+}
+
 #[test]
 fn a_few_seeds_of_shards_run_without_a_violation() {
     let batch = run_seeds(Subject::Shards, 1..101, 2, false);

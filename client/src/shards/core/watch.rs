@@ -176,13 +176,15 @@ impl Watcher {
     }
 
     /// Returns whether the watch is interrupted at a shard only by parts that may still be on their way there. A shard
-    /// that was resumed cannot tell these from the parts that it has lost.
+    /// that was resumed cannot tell these from the parts that it has lost. Nor can a former owner that has merged its old
+    /// tenures tell them from the parts that it gave away before its history begins.
     #[must_use]
     pub fn may_be_early(&self, shard: ShardId) -> bool {
         let parts = self.parts_at(shard);
         let mut missed =
             parts.iter().filter(|(_, place, tenure)| place.after < tenure.after).peekable();
-        missed.peek().is_some() && missed.all(|(_, _, tenure)| tenure.end == TenureEnd::Unknown)
+        missed.peek().is_some()
+            && missed.all(|(_, place, tenure)| last_revision(tenure, place.after).is_none())
     }
 
     /// Whether a shard has returned only a part of this revision.

@@ -26,6 +26,9 @@ const POLL_TIMEOUT: Millis = Millis(1_500);
 /// The delay before a failed step is repeated.
 const RETRY_PAUSE: Millis = Millis(200);
 
+/// The time for which the client library waits for keys that may still be on their way to a shard.
+const EARLY_WAIT: Millis = Millis(3_000);
+
 /// Watches a range until the run ends, restarting the watch whenever it is interrupted.
 pub(super) async fn run(world: Rc<World>, local: ShardId) {
     let connect =
@@ -45,10 +48,11 @@ pub(super) async fn run(world: Rc<World>, local: ShardId) {
         let id = world.number();
         world.log(|| format!("watcher {id} begins after {cut:?}"));
         world.checks(|checks| checks.watches.begin((id, began), &world.plan.keys, &cut));
-        let (shard, why) = follow(&caller, id, &cut).await;
+        let (shard, why, has_waited) = follow(&caller, id, &cut).await;
         world.log(|| format!("watcher {id} ends at {shard}: {why:?}"));
         world.count("watch interrupted");
         if matches!(why, Interrupted::Compacted { .. })
+            && !has_waited
             && caller.find(shard).is_ok()
             && !caller.is_stranded()
         {
@@ -58,7 +62,8 @@ pub(super) async fn run(world: Rc<World>, local: ShardId) {
     }
 }
 
-async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted) {
+/// Returns where and why the watch has ended, and whether it had waited in vain for keys to arrive there.
+async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted, bool) {
     let world = &caller.world;
     let mut watcher = match &cut.0[..] {
         [(range, shard, revision)] if world.percent(50) => {
@@ -68,6 +73,7 @@ async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted) {
     };
     let slowness = Millis(world.draw(|rng| rng.one_of(&[1, 30, 600, 2_000])));
     let mut calls: BTreeMap<ShardId, (Poll, LocalBoxFuture<'_, WatchReply>)> = BTreeMap::new();
+    let mut early_polls = 0;
     loop {
         if world.is_stormy() {
             world.sleep_up_to(slowness).await;
@@ -90,6 +96,7 @@ async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted) {
         .await;
         let poll = calls.remove(&shard).map(|(poll, _)| poll);
         world.log(|| format!("watcher {id} at {shard}: {poll:?} -> {reply:?}"));
+        let before = matches!(reply, WatchReply::Tenures { .. }).then(|| watcher.clone());
         let taken = match reply {
             WatchReply::Changes { changes, up_to, .. } => {
                 watcher.take_changes(shard, changes, up_to)
@@ -102,12 +109,26 @@ async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted) {
         };
         match taken {
             Ok(changes) => {
+                if before.is_some() {
+                    early_polls = 0;
+                }
                 for change in &changes {
                     world.count("change watched");
                     world.check(|checks| checks.watches.deliver(id, change));
                 }
             }
-            Err(why) => return (shard, why),
+            Err(why) => {
+                let Some(before) = before.filter(|_| watcher.may_be_early(shard)) else {
+                    return (shard, why, false);
+                };
+                if RETRY_PAUSE.times(early_polls) >= EARLY_WAIT {
+                    return (shard, why, true);
+                }
+                world.count("watch arrived early");
+                watcher = before;
+                early_polls += 1;
+                world.sleep(RETRY_PAUSE).await;
+            }
         }
     }
 }
