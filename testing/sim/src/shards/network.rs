@@ -5,7 +5,9 @@ use std::rc::Rc;
 use futures::channel::oneshot;
 use futures::future::pending;
 use quorate_client::connection::core::Address;
+use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::ids::{ClusterId, ShardId};
+use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::plan::DELAY_MAX;
@@ -57,7 +59,13 @@ async fn exchange(
     // Only partitions affect discovery. The cluster simulation tests it under message loss, which would here keep most
     // short-lived clients from ever sending a request.
     let is_reliable = matches!(request, OutsideRequest::Find);
-    travel(world, link, is_reliable).await?;
+    let is_late =
+        world.plan.delays_commits && world.is_stormy() && is_commit(&request) && world.percent(50);
+    if is_late {
+        world.state().figures.fault("late commit");
+        world.sleep(DELAY_MAX).await;
+    }
+    travel(world, link, is_reliable || is_late).await?;
     if world.cluster_id(link.to) != link.cluster {
         // The caller has the addresses of machines that were lost and replaced.
         return None;
@@ -65,6 +73,12 @@ async fn exchange(
     let outcome = world.at(link.to, |cluster| cluster.call(address, request)).await.ok()?;
     travel(world, link, is_reliable).await?;
     Some(outcome)
+}
+
+fn is_commit(request: &OutsideRequest) -> bool {
+    let OutsideRequest::Kv(_, request) = request else { return false };
+    let KvRequest::Change { change, .. } = &**request else { return false };
+    matches!(&change.command, Command::Shard(it) if matches!(**it, ShardCommand::Commit { .. }))
 }
 
 /// Simulates the transit of one message. Returns `None` if it is lost.

@@ -72,6 +72,8 @@ pub(super) struct Plan {
     pub(super) latency_us_max: u64,
     pub(super) lost_permille: u64,
     pub(super) delayed_permille: u64,
+    /// Whether many commits arrive only after the participants have asked for the outcome.
+    pub(super) delays_commits: bool,
     /// The size of a snapshot part and of a watch response, and a quarter of the size of a slice.
     pub(super) part_bytes: usize,
     pub(super) sessions: SessionLimits,
@@ -108,6 +110,7 @@ impl Plan {
             latency_us_max: rng.one_of(&[1_000, 4_000, 15_000]),
             lost_permille: rng.one_of(&[0, 10, 60]),
             delayed_permille: rng.one_of(&[0, 20, 80]),
+            delays_commits: false,
             part_bytes: if deletes_too_many { 1 << 18 } else { rng.one_of(&[1, 125, 2_500]) },
             sessions: if rng.percent(15) { few_sessions } else { SessionLimits::default() },
         }

@@ -41,7 +41,8 @@ const STEPS_MAX: u64 = 2_000_000;
 
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     let mut rng = SeededRng::new(seed);
-    let world = World::new(Plan::draw(&mut rng), rng, is_traced);
+    let plan = Plan { delays_commits: seed.is_multiple_of(8), ..Plan::draw(&mut rng) };
+    let world = World::new(plan, rng, is_traced);
     world.log(|| format!("{:?}", world.plan));
     play(&world, async |world| {
         let Some(who) = in_time(&world, "the shards are not set up", set_up(&world)).await else {
