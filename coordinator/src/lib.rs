@@ -112,6 +112,8 @@ pub struct Core {
     progress_at: Moment,
     /// When the other members first committed an entry without the local log, since that log last responded.
     outrun_at: Option<Moment>,
+    /// The entry that the last [`Event::Applied`] has named, and whether the event before had named it too.
+    last_applied: (EntryId, bool),
     reported_at: Moment,
     resigned_at: Option<Moment>,
     server_failures: u32,
@@ -146,6 +148,7 @@ impl Core {
             membership: Membership::default(),
             progress_at: Moment::default(),
             outrun_at: None,
+            last_applied: (EntryId::ZERO, false),
             reported_at: Moment::default(),
             resigned_at: None,
             server_failures: 0,
@@ -217,6 +220,11 @@ impl Core {
         Append { committed: header.committed.min(replica.applied), ..header }
     }
 
+    /// Whether the local state is in the middle of an entry that takes several slices.
+    fn applies_long_entry(&self, replica: &OwnReplica<'_>) -> bool {
+        self.last_applied == (replica.applied, true) && replica.applied < self.committed
+    }
+
     /// Handles entries that the local state has applied.
     fn applied(
         &mut self,
@@ -224,6 +232,7 @@ impl Core {
         through: EntryId,
         replies: Vec<EntryApplied>,
     ) {
+        self.last_applied = (through, through == self.last_applied.0);
         if matches!(self.phase, Phase::Finishing) {
             // After a restart, there may be many entries to apply. Applying them counts as progress, because resigning
             // would not help: another node would take just as long.
@@ -261,7 +270,7 @@ impl Core {
                     _ => self.server_failures = self.server_failures.saturating_add(1),
                 }
             }
-            // A coordinator that does not serve sends no reports, so only this response tells it of its successor.
+            // A coordinator sends no reports before its activation, so only this response tells it of its successor.
             (_, Some(Answer::Resign(Err(RegistryError::Stale { newest, .. }))))
                 if !self.is_serving() && newest.epoch > epoch && newest.coordinator != self.me =>
             {

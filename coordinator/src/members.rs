@@ -128,8 +128,10 @@ impl Core {
     /// Proposes a membership change, if one is needed.
     pub(super) fn consider_members(&mut self, step: &mut StepContext<'_>) {
         let just_proposed = |(_, at): &(Proposal, Moment)| step.now < *at + PROPOSAL_RETRY_INTERVAL;
+        // A new view confirms no keepalive until the local state has applied all entries.
         if !self.is_serving()
             || self.stopping
+            || self.applies_long_entry(step.replica)
             || self.membership.proposed.as_ref().is_some_and(just_proposed)
         {
             return;

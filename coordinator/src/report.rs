@@ -55,7 +55,7 @@ impl Core {
     pub fn has_lost_server(&self) -> bool {
         let failures_max =
             if self.resigned_at.is_some() { 1 } else { self.settings.reconnect_attempts };
-        self.is_serving() && self.server_failures >= failures_max
+        self.is_activated() && self.server_failures >= failures_max
     }
 
     /// Updates the directory, and closes the streams to nodes that were removed.
