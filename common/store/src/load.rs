@@ -135,6 +135,10 @@ impl Loading {
     fn take_change(&mut self, saved: SavedChange<EncodedRecord<'_>>) -> Result<(), &'static str> {
         let SavedChange { revision, origin, key, before, after, earlier, is_event, is_move } =
             saved;
+        // No hash covers a change's revision, and the history is searched by it.
+        if self.changes.back().is_some_and(|last| last.revision > revision) {
+            return Err("the revisions in its history are out of order");
+        }
         let load = |saved: Option<EncodedRecord<'_>>, before| match saved
             .map(|saved| Record::load(&key, &saved, before))
         {

@@ -387,6 +387,26 @@ fn a_snapshot_with_a_record_that_is_newer_than_its_history_is_refused() {
     assert_eq!(refusal.to_string(), "part 1: a record contradicts the history");
 }
 
+#[test]
+fn a_snapshot_whose_history_goes_back_is_refused() {
+    let mut store = Store::new();
+    for (index, key) in [(1, "a"), (2, "b")] {
+        store.apply(Entry::of(EntryId::new(1, index), Command::Txn(Txn::put(key, "v")))).unwrap();
+    }
+    let id = store.snapshot().unwrap();
+    let mut bytes = Vec::new();
+    while let Some(mut part) = store.part(id, 1_000) {
+        if let Part::Changes(changes) = &mut part
+            && let Some(first) = changes.first_mut()
+        {
+            first.revision = Revision(47);
+        }
+        part.encode(&mut bytes);
+    }
+    let refusal = Loading::default().take(&bytes).unwrap_err().to_string();
+    assert!(refusal.ends_with("the revisions in its history are out of order"), "{refusal}");
+}
+
 /// A second head would renumber the history. A lease that follows its records would not know its keys.
 #[test]
 fn a_snapshot_whose_parts_are_out_of_order_is_refused() {
