@@ -273,9 +273,10 @@ impl Connection {
         }
     }
 
-    /// Offers a message from the feed that matches one of this connection's filters.
+    /// Offers a message from the feed that matches one of this connection's filters. The inbox can still hold messages
+    /// from before the CONNECT. They are ignored, because an earlier connection may have delivered them.
     pub(crate) fn offer(&mut self, charged: Arc<Charged>, work: &Work) {
-        if self.link.is_open() {
+        if self.link.is_open() && charged.message.place.revision > self.generation {
             self.outbound.offer(charged, self.is_subscribing(), work);
         }
     }

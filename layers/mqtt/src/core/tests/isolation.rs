@@ -80,6 +80,28 @@ fn a_large_fan_out_delays_only_its_own_user() {
     assert!(until_arrival <= 3 && afterwards > 20, "{until_arrival} {afterwards}");
 }
 
+/// The fan-out keeps messages in the inbox of `g1` after the device has received them from `g2`.
+#[test]
+fn a_resumed_session_gets_no_qos_0_message_from_before_its_connect() {
+    let mut rig = two_users();
+    for number in 0..500 {
+        run(&mut rig, &format!("connect b{number} g1 user=bad\nsubscribe b{number} \"bad/#\""));
+    }
+    run(&mut rig, "start g2\nconnect mover g2 user=bad expiry=600\nsubscribe mover \"bad/#\"");
+    run(&mut rig, "wait 1000\nhold g1 feed");
+    put_all(&mut rig, (0..200).map(|it| format!("bad/{it}")));
+    assert_eq!(run(&mut rig, "wait 1").matches("mover: PUBLISH").count(), 200);
+
+    run(&mut rig, "release g1 feed later=\nconnect mover g1 user=bad expiry=600 later=");
+    while !rig.output.iter().any(|it| it.starts_with("mover: CONNACK")) {
+        assert!(rig.step() > 0);
+    }
+    assert!(!rig.output.iter().any(|it| it.contains("bad/199")), "the inbox is already empty");
+    let output = run(&mut rig, "put \"mqtt/bad/new\" 1");
+    let received: Vec<_> = output.lines().filter(|it| it.starts_with("mover: PUBLISH")).collect();
+    assert_eq!(received, [r#"mover: PUBLISH bad/new "1" qos=0"#]);
+}
+
 #[test]
 fn retained_messages_are_searched_only_where_the_user_may_read() {
     let mut rig = two_users();
