@@ -26,7 +26,7 @@ use crate::core::log::{Found, Search};
 use crate::core::message::Message;
 use crate::core::mirror::MqttSession;
 use crate::core::records::{self, Progress, Sent, SessionPart};
-use crate::core::shared::BrokerState;
+use crate::core::shared::{BrokerState, before};
 use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
 use crate::core::work::{ITEM_NS, LOOKUP_NS, Work};
 
@@ -503,7 +503,8 @@ impl Outbound {
         self.delete_retired(position, operations, link, shared);
     }
 
-    /// Deletes the retired subscriptions whose messages all lie at or before `position`.
+    /// Deletes the retired subscriptions whose messages all lie at or before `position`, and have also left the inbox
+    /// and the queue. Without its subscription, such a message could match one of QoS 0, and be sent a second time.
     fn delete_retired(
         &mut self,
         position: u64,
@@ -514,11 +515,14 @@ impl Outbound {
         let mirror = &shared.mirror;
         let retained_through = self.log.as_ref().map_or(Revision(0), |log| log.retained_through);
         let next = mirror.log.after(position).map(|(_, message)| message.place.revision);
+        let queued = self.queue.front().map(|it| before(it.message.place.revision));
+        let fed_through = queued.unwrap_or_else(|| shared.offered_through(&link.account));
         let finished = self.subscriptions.retired().filter(|(_, it)| {
             shared.work.spend(LOOKUP_NS / 8);
             let has_retained = it.sends_retained && it.made_at > retained_through;
             let has_logged = next.is_some_and(|next| next <= it.made_at);
-            mirror.is_routed_through(it.made_at) && !has_logged && !has_retained
+            let has_passed = mirror.is_routed_through(it.made_at) && it.made_at <= fed_through;
+            has_passed && !has_logged && !has_retained
         });
         let finished = finished.map(|(filter, it)| (filter.clone(), it.since()));
         for (filter, since) in finished.take(RETIRED_MAX).collect::<Vec<_>>() {

@@ -22,6 +22,24 @@ fn two_users() -> Rig {
     rig
 }
 
+/// Like `two_users`, with so many subscribers of `bad/#` that the inbox of `bad` empties slowly.
+fn large_fan_out() -> Rig {
+    let mut rig = two_users();
+    for number in 0..500 {
+        run(&mut rig, &format!("connect b{number} g1 user=bad\nsubscribe b{number} \"bad/#\""));
+    }
+    rig
+}
+
+/// Runs a command, and then only as many steps as it takes to print a line that contains `text`.
+fn run_until(rig: &mut Rig, command: &str, text: &str) {
+    run(rig, &format!("{command} later="));
+    while !rig.output.iter().any(|it| it.contains(text)) {
+        assert!(rig.step() > 0, "{command} has not led to {text}");
+    }
+    assert!(!rig.output.iter().any(|it| it.contains("bad/last")), "the inbox is already empty");
+}
+
 /// Sends one SUBSCRIBE from the device that connected last.
 fn subscribe_all(rig: &mut Rig, filters: impl Iterator<Item = String>) {
     let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..Default::default() };
@@ -71,10 +89,7 @@ fn resuming_many_filters_over_many_topics_is_linear_and_sliced() {
 
 #[test]
 fn a_large_fan_out_delays_only_its_own_user() {
-    let mut rig = two_users();
-    for number in 0..500 {
-        run(&mut rig, &format!("connect b{number} g1 user=bad\nsubscribe b{number} \"bad/#\""));
-    }
+    let mut rig = large_fan_out();
     put_all(&mut rig, (0..200).map(|it| format!("bad/{it}")));
     let (until_arrival, afterwards) = race(&mut rig);
     assert!(until_arrival <= 3 && afterwards > 20, "{until_arrival} {afterwards}");
@@ -83,23 +98,38 @@ fn a_large_fan_out_delays_only_its_own_user() {
 /// The fan-out keeps messages in the inbox of `g1` after the device has received them from `g2`.
 #[test]
 fn a_resumed_session_gets_no_qos_0_message_from_before_its_connect() {
-    let mut rig = two_users();
-    for number in 0..500 {
-        run(&mut rig, &format!("connect b{number} g1 user=bad\nsubscribe b{number} \"bad/#\""));
-    }
+    let mut rig = large_fan_out();
     run(&mut rig, "start g2\nconnect mover g2 user=bad expiry=600\nsubscribe mover \"bad/#\"");
     run(&mut rig, "wait 1000\nhold g1 feed");
-    put_all(&mut rig, (0..200).map(|it| format!("bad/{it}")));
+    put_all(&mut rig, (1..200).map(|it| format!("bad/{it}")).chain(["bad/last".to_owned()]));
     assert_eq!(run(&mut rig, "wait 1").matches("mover: PUBLISH").count(), 200);
 
-    run(&mut rig, "release g1 feed later=\nconnect mover g1 user=bad expiry=600 later=");
-    while !rig.output.iter().any(|it| it.starts_with("mover: CONNACK")) {
-        assert!(rig.step() > 0);
-    }
-    assert!(!rig.output.iter().any(|it| it.contains("bad/199")), "the inbox is already empty");
+    run(&mut rig, "release g1 feed later=");
+    run_until(&mut rig, "connect mover g1 user=bad expiry=600", "mover: CONNACK");
     let output = run(&mut rig, "put \"mqtt/bad/new\" 1");
     let received: Vec<_> = output.lines().filter(|it| it.starts_with("mover: PUBLISH")).collect();
     assert_eq!(received, [r#"mover: PUBLISH bad/new "1" qos=0"#]);
+}
+
+/// The device gets the message from the log, and unsubscribes, before the inbox offers it. By then, only the
+/// overlapping QoS 0 subscription is current.
+#[test]
+fn a_qos_2_message_is_not_repeated_at_qos_0_after_unsubscribe() {
+    let mut rig = large_fan_out();
+    run(&mut rig, "connect p g1 user=bad\nconnect s g1 user=bad expiry=600 window=1");
+    run(&mut rig, "subscribe s \"bad/m/+\"\nsubscribe s \"bad/m/x\" qos=2");
+    // The second message waits for the window, so the session keeps searching the log by itself.
+    run(&mut rig, "publish p \"bad/m/x\" 1 qos=1\npublish p \"bad/m/x\" 2 qos=1\nwait 1000");
+    put_all(&mut rig, (1..400).map(|it| format!("bad/{it}")).chain(["bad/last".to_owned()]));
+    run_until(&mut rig, "publish p \"bad/m/x\" 3 qos=2", "log 3");
+    run_until(&mut rig, "puback s 1", r#"s: PUBLISH bad/m/x "2""#);
+    run_until(&mut rig, "puback s 2", r#"s: PUBLISH bad/m/x "3""#);
+    run_until(&mut rig, "unsubscribe s \"bad/m/x\"", "s: UNSUBACK");
+    run_until(&mut rig, "pubrec s 3", "s: PUBREL");
+    // Publishing at QoS 2 stores the session's progress at once.
+    run_until(&mut rig, "pubcomp s 3 later=\npublish s \"bad/other\" 1 qos=2", "s: PUBREC");
+    let output = run(&mut rig, "wait 1000");
+    assert_eq!(output.lines().find(|it| it.starts_with("s: PUBLISH")), None);
 }
 
 #[test]
