@@ -57,8 +57,8 @@ pub(crate) struct DeliveryTerms {
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions {
     current: BTreeMap<Arc<str>, Subscription>,
-    /// The subscriptions that were removed, or replaced by ones with another QoS, while the log might still hold messages for
-    /// them. Each one covers the revisions from its `since` to its `made_at`.
+    /// The subscriptions that were removed, or replaced by ones with another QoS or No Local option, while the log might
+    /// still hold messages for them. Each one covers the revisions from its `since` to its `made_at`.
     retired: BTreeMap<Arc<str>, Vec<Subscription>>,
     len: usize,
     bytes: usize,

@@ -126,9 +126,7 @@ impl Outbound {
             ..Reader::default()
         }));
         self.window.resume(&sent, &session.unconfirmed);
-        if self.subscriptions.retired().next().is_some() {
-            self.store_soon(shared);
-        }
+        self.store_soon_if_retired(shared);
     }
 
     pub(super) fn is_stored(&self) -> bool {
@@ -284,6 +282,7 @@ impl Outbound {
             }
         }
         self.queue.pop();
+        self.store_soon_if_retired(shared);
         SendOutcome::Done
     }
 
@@ -430,6 +429,13 @@ impl Outbound {
         }
     }
 
+    /// Schedules an attempt to delete the retired subscriptions, if there are any.
+    fn store_soon_if_retired(&mut self, shared: &BrokerState) {
+        if self.subscriptions.retired().next().is_some() {
+            self.store_soon(shared);
+        }
+    }
+
     /// Handles a PUBACK, PUBREC or PUBCOMP. An acknowledgement that does not match the state of its message is ignored.
     pub(super) fn acknowledged(
         &mut self,
@@ -533,10 +539,10 @@ impl Outbound {
             let is_used = self.subscriptions.has_filter(&filter);
             shared.accounts.set_filter(&link.account, link.id, &filter, is_used);
         }
-        // If a message is in flight, its acknowledgement causes the next attempt.
+        // If a message is in flight or queued, its acknowledgement or its departure causes the next attempt.
         let is_in_flight = self.window.first_open().is_some() || self.window.has_retained();
-        if self.subscriptions.retired().next().is_some() && !is_in_flight {
-            self.store_soon(shared);
+        if !is_in_flight && queued.is_none() {
+            self.store_soon_if_retired(shared);
         }
     }
 

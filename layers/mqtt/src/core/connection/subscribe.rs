@@ -243,9 +243,12 @@ impl Connection {
     fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
         let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
         let old = self.outbound.subscriptions.get(filter);
-        // The messages that wait for a stored session keep their QoS. A new QoS therefore starts a new subscription,
-        // and the old one is retired.
-        let is_continued = |old: &&Subscription| !self.outbound.is_stored() || old.qos == qos;
+        // The messages that wait for a stored session keep their QoS, and their place in the log. A new QoS or No Local
+        // option therefore starts a new subscription, and the old one is retired.
+        let is_continued = |old: &&Subscription| {
+            let selects_the_same = old.qos == qos && (old.no_local == no_local || !old.uses_log());
+            !self.outbound.is_stored() || selects_the_same
+        };
         Subscription {
             qos,
             no_local,

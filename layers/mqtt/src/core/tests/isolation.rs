@@ -111,25 +111,31 @@ fn a_resumed_session_gets_no_qos_0_message_from_before_its_connect() {
     assert_eq!(received, [r#"mover: PUBLISH bad/new "1" qos=0"#]);
 }
 
-/// The device gets the message from the log, and unsubscribes, before the inbox offers it. By then, only the
-/// overlapping QoS 0 subscription is current.
+/// The device gets its own message from the log, and changes the subscription, before the inbox offers that message.
+/// By then, the only current subscription that matches it has QoS 0.
 #[test]
-fn a_qos_2_message_is_not_repeated_at_qos_0_after_unsubscribe() {
-    let mut rig = large_fan_out();
-    run(&mut rig, "connect p g1 user=bad\nconnect s g1 user=bad expiry=600 window=1");
-    run(&mut rig, "subscribe s \"bad/m/+\"\nsubscribe s \"bad/m/x\" qos=2");
-    // The second message waits for the window, so the session keeps searching the log by itself.
-    run(&mut rig, "publish p \"bad/m/x\" 1 qos=1\npublish p \"bad/m/x\" 2 qos=1\nwait 1000");
-    put_all(&mut rig, (1..400).map(|it| format!("bad/{it}")).chain(["bad/last".to_owned()]));
-    run_until(&mut rig, "publish p \"bad/m/x\" 3 qos=2", "log 3");
-    run_until(&mut rig, "puback s 1", r#"s: PUBLISH bad/m/x "2""#);
-    run_until(&mut rig, "puback s 2", r#"s: PUBLISH bad/m/x "3""#);
-    run_until(&mut rig, "unsubscribe s \"bad/m/x\"", "s: UNSUBACK");
-    run_until(&mut rig, "pubrec s 3", "s: PUBREL");
-    // Publishing at QoS 2 stores the session's progress at once.
-    run_until(&mut rig, "pubcomp s 3 later=\npublish s \"bad/other\" 1 qos=2", "s: PUBREC");
-    let output = run(&mut rig, "wait 1000");
-    assert_eq!(output.lines().find(|it| it.starts_with("s: PUBLISH")), None);
+fn a_qos_2_message_is_not_repeated_at_qos_0_after_its_subscription_changes() {
+    for (change, ack) in [
+        ("unsubscribe s \"bad/m/x\"", "s: UNSUBACK"),
+        ("subscribe s \"bad/m/x\" qos=2 no_local=", "s: SUBACK"),
+    ] {
+        let mut rig = large_fan_out();
+        run(&mut rig, "connect s g1 user=bad expiry=600 window=1");
+        run(&mut rig, "subscribe s \"bad/m/+\"\nsubscribe s \"bad/m/x\" qos=2");
+        // The second message waits for the window, so the session keeps searching the log by itself.
+        run(&mut rig, "publish s \"bad/m/x\" 1 qos=1\npublish s \"bad/m/x\" 2 qos=1\nwait 1000");
+        put_all(&mut rig, (1..400).map(|it| format!("bad/{it}")).chain(["bad/last".to_owned()]));
+        run_until(&mut rig, "publish s \"bad/m/x\" 3 qos=2", "log 3");
+        run_until(&mut rig, "puback s 1", r#"s: PUBLISH bad/m/x "2""#);
+        run_until(&mut rig, "puback s 2", r#"s: PUBLISH bad/m/x "3""#);
+        run_until(&mut rig, change, ack);
+        run_until(&mut rig, "pubrec s 3", "s: PUBREL");
+        // A PUBREL stores the session's progress at once.
+        run_until(&mut rig, "pubcomp s 3 later=\npubrel s 1", "s: PUBCOMP");
+        let output = run(&mut rig, "wait 1000");
+        assert_eq!(output.lines().find(|it| it.starts_with("s: PUBLISH")), None, "{change}");
+        assert!(output.contains("delete retired"), "{change}");
+    }
 }
 
 #[test]

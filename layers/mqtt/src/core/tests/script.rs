@@ -40,7 +40,7 @@ impl Runner for Rig {
             "connect" => self.connect(&mut args)?,
             "publish" => self.publish(&mut args, count.unwrap_or(1))?,
             name @ ("subscribe" | "unsubscribe" | "puback" | "pubrec" | "pubrel" | "pubcomp"
-            | "disconnect" | "drop" | "stall") => self.of_device(name, &mut args)?,
+            | "disconnect" | "drop" | "stall" | "unstall") => self.of_device(name, &mut args)?,
             name @ ("start" | "kill" | "end_lease" | "hold" | "release" | "unknown" | "limits"
             | "skip_numbers" | "dropped") => self.of_gateway(name, &mut args)?,
             name => self.of_cluster(name, &mut args)?,
@@ -141,7 +141,11 @@ impl Rig {
         let ack2 = |packet_id| PublishAck2 { packet_id, ..PublishAck2::default() };
         let packet = match command {
             "subscribe" => {
-                let options = SubscriptionOptions { qos: qos(args)?, ..Default::default() };
+                let options = SubscriptionOptions {
+                    qos: qos(args)?,
+                    no_local: args.flag("no_local"),
+                    ..Default::default()
+                };
                 let topic_filters = vec![(args.take::<String>()?.into(), options)];
                 Subscribe { packet_id, id: None, user_properties: Vec::new(), topic_filters }.into()
             }
@@ -156,6 +160,12 @@ impl Rig {
             "disconnect" => Disconnect::new(DisconnectReasonCode::NormalDisconnection).into(),
             "stall" => {
                 self.devices[id.0 as usize].is_stalled = true;
+                return Ok(());
+            }
+            "unstall" => {
+                self.devices[id.0 as usize].is_stalled = false;
+                let gateway = self.devices[id.0 as usize].gateway.clone();
+                self.give(&gateway, Input::Drained(id));
                 return Ok(());
             }
             // The socket breaks.
