@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_client::router::{Level, Listing, ReadOptions};
 use quorate_client::{DEFAULT_TIMEOUT, Error};
-use quorate_harness::rss_anon_bytes;
+use quorate_harness::{TIMEOUT, rss_anon_bytes};
 use quorate_protocol::command::{
     CommandError, Compare, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
     Target, Txn,
@@ -370,10 +370,11 @@ fn costly_requests_stop_no_heartbeat() {
         assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
 
         // Many concurrent changes are all applied. Each change takes less than one time slice. In this test the nodes
-        // share the processors, so a node can fall seconds behind.
+        // share the processors, so a node can fall seconds behind. The last change waits until each node has hashed
+        // 4 GiB, which takes longer than the default timeout on a slow computer.
         let mut changes = JoinSet::new();
         for _ in 0..100 {
-            let client = client.clone();
+            let client = client.with_timeout(TIMEOUT);
             let keep = |key: String| Put::touch(key.into());
             let puts: Vec<_> = keys().take(KEYS / 2).map(keep).map(Operation::Put).collect();
             changes.spawn_local(async move { client.router().txn(Txn::of(puts)).await.unwrap() });
