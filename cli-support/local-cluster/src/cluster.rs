@@ -462,3 +462,20 @@ fn gateway_port(first: u16, slot: u32) -> Option<u16> {
     let tens = u16::try_from(slot).ok()?.checked_sub(1)?;
     tens.checked_mul(10_000)?.checked_add(first)
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_cli_io::args::NODES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn no_gateway_has_a_port_that_a_machine_may_choose() {
+        let etcd = (ETCD_PORT..).step_by(2).take(NODES_MAX as usize);
+        for first in etcd.chain([MQTT_PORT]) {
+            for port in (1..=NODES_MAX).filter_map(|slot| gateway_port(first, slot)) {
+                assert!(!ports::PORTS.contains(&port), "{port}");
+            }
+        }
+    }
+}

@@ -12,8 +12,9 @@ use quorate_cli_io::address::OBSERVER_PORT;
 use quorate_cli_io::exit::Failure;
 
 /// The ports to try if the default ports are taken. They lie below the ephemeral range, which the system uses for
-/// outgoing connections.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
+/// outgoing connections. They also avoid the ports of the gateways, because a gateway could take a machine's port while
+/// that machine restarts.
+pub(crate) const PORTS: std::ops::Range<u16> = 23_000..31_000;
 
 /// The maximum number of random ports to try.
 const ATTEMPTS_MAX: usize = 1_000;

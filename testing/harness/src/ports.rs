@@ -13,9 +13,9 @@ use std::ops::Range;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
-/// The ports that tests use. The range lies above the fixed ports in the frozen directories, and below both the random
-/// ports of `quorate up` (from 20,000) and the ephemeral ports of outgoing connections.
-const PORTS: Range<u16> = 12_000..20_000;
+/// The ports that tests use. The range lies above the fixed ports in the frozen directories, and between the gateways of
+/// the second and the third machine of `quorate up`. That command's random ports and the ephemeral ports are higher.
+const PORTS: Range<u16> = 13_000..20_000;
 
 const BLOCK_PORTS: u16 = 100;
 
