@@ -30,9 +30,12 @@ use crate::error::{NoServer, NoStatus, OperatorError};
 /// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
 
-/// The factor by which the timeout is multiplied for the first contact, when the network latency is still unknown. It also
-/// applies to a process that closes connections, because that process is alive.
+/// The factor by which the timeout is multiplied for the first contact, when the network latency is still unknown.
 const FIRST_CONTACT_TIMEOUTS: u32 = 3;
+
+/// The factor for a process that closes connections. A crowd from the client's own address can push out every new
+/// handshake for several seconds.
+const CROWDED_TIMEOUTS: u32 = 10;
 
 /// The status of a cluster, collected from the processes that responded.
 #[derive(Clone, Debug)]
@@ -149,7 +152,7 @@ impl<'a> Operator<'a> {
     }
 
     async fn ask_all(self, timeout: Duration) -> ClusterStatus {
-        let _ = self.identify(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS)).await;
+        let first_contact = self.identify(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS)).await;
         let timeout = self.with_setup(timeout);
         let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
         let mut named = BTreeMap::new();
@@ -167,6 +170,10 @@ impl<'a> Operator<'a> {
             let began_ms = now_ms();
             let answers = join_all(asks.map(async |ask| (ask.await, now_ms()))).await;
             let clusters = BTreeSet::from_iter(answers.iter().filter_map(|(it, _)| it.cluster()));
+            if first_contact.is_err() && clusters.len() == 1 {
+                // A crowded process has answered late. Only the given addresses are dialed until the cluster is known.
+                let _ = self.identify(self.if_crowded(timeout)).await;
+            }
             for (address, (answer, ended_ms)) in asked.into_iter().zip(answers) {
                 match answer.of_cluster(&address, self.links().cluster(), clusters.len() > 1) {
                     Probed::Server(status) => {
@@ -248,7 +255,7 @@ impl<'a> Operator<'a> {
     /// Requests the status of a process. A crowd can fill its room for handshakes, so a closed connection is tried again.
     async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
         let mut deadline = deadline_after(timeout);
-        let deadline_if_crowded = deadline_after(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS));
+        let deadline_if_crowded = deadline_after(self.if_crowded(timeout));
         let mut busy = None;
         loop {
             let probed = self.probe_once(address, is_node, deadline).await;
@@ -257,8 +264,7 @@ impl<'a> Operator<'a> {
                 return probed;
             };
             let is_crowded = error.is_busy() || matches!(error, CallError::Lost { .. });
-            // Without a cluster, the first contact has already taken that long.
-            if is_crowded && self.links().cluster() != ClusterId::default() {
+            if is_crowded {
                 deadline = deadline_if_crowded;
             }
             // The last attempt has had little time, so its error says less.
@@ -365,6 +371,12 @@ impl<'a> Operator<'a> {
 
     fn with_setup(self, timeout: Duration) -> Duration {
         timeout.saturating_add(self.links().setup_time())
+    }
+
+    /// A machine keeps its connections, and must answer a scrape of its metrics in time, so it waits less.
+    fn if_crowded(self, timeout: Duration) -> Duration {
+        let is_machine = self.links().is_machine();
+        timeout.saturating_mul(if is_machine { FIRST_CONTACT_TIMEOUTS } else { CROWDED_TIMEOUTS })
     }
 
     fn links(self) -> &'a Links {

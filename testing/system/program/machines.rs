@@ -272,8 +272,8 @@ fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
     let fleet = Fleet::founded(1);
     let mut outside = Outside::create();
     // The first connection finds the cluster, the second asks the server, and the third is relayed to the node.
-    // Eight attempts take longer than the timeout of one second.
-    for closed in [0..1, 1..9, 2..10] {
+    // Twelve attempts take longer than the first contact may. With twenty, the first call to the server fails too.
+    for closed in [0..1, 0..12, 0..20, 1..13, 2..14] {
         let address = outside.forward(&crowded(&fleet.addresses[0], closed.clone()));
         let status = outside.run(|| fleet.run_ok(&["status", "--server", &address]));
         assert!(!status.contains("does not answer"), "{closed:?}: {status}");
