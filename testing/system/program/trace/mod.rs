@@ -308,9 +308,11 @@ fn the_page_shows_a_real_run() {
     // The page begins with a list of incidents. A click selects the event.
     let timeline = stage.run("document.getElementById('timeline').textContent");
     let timeline = timeline.as_str().unwrap();
-    for part in ["write ", "was killed", " took over from n"] {
+    for part in ["was killed", " took over from n"] {
         assert!(timeline.contains(part), "no {part} in {timeline}");
     }
+    // It also has the slowest requests, which can be of either kind.
+    assert!(["read user/", "write "].iter().any(|it| timeline.contains(it)), "{timeline}");
     stage.run("document.querySelector('#timeline [data-goto]').click()");
     assert_ne!(stage.state()["selected"], -1);
 
