@@ -3,10 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io::{self, Read as _};
 use std::net::TcpListener;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 
 use quorate_cli_io::local::process::lock_file;
 use quorate_protocol::view::node_beside;
+use rustix::fs::{Mode, OFlags};
 
 use quorate_cli_io::address::OBSERVER_PORT;
 use quorate_cli_io::exit::Failure;
@@ -16,18 +20,22 @@ use quorate_cli_io::exit::Failure;
 /// that machine restarts.
 pub(crate) const PORTS: std::ops::Range<u16> = 23_000..31_000;
 
-/// The maximum number of random ports to try.
+/// The maximum number of these ports to try.
 const ATTEMPTS_MAX: usize = 1_000;
 
 /// Takes the lock that lets only one of this user's clusters choose ports at a time. Hold it until the processes
 /// listen. Returns `None` if locking fails. The caller can continue anyway: at worst, a port is taken and the start
 /// fails.
 pub async fn lock() -> Option<File> {
-    let user = rustix::process::getuid().as_raw();
-    lock_file(&std::env::temp_dir().join(format!("quorate-ports-{user}.lock"))).await.ok()
+    lock_file(&shared_file("lock")).await.ok()
 }
 
-/// Chooses an address for each server. Prefers the server's previous address, then a default port, then a random port.
+fn shared_file(extension: &str) -> PathBuf {
+    let user = rustix::process::getuid().as_raw();
+    std::env::temp_dir().join(format!("quorate-ports-{user}.{extension}"))
+}
+
+/// Chooses an address for each server. Prefers the server's previous address, then a default port, then a spare port.
 /// The default ports are used only if all of them are free. If any is taken, the free ones may belong to the stopped
 /// machines of another cluster.
 pub fn choose(
@@ -41,7 +49,7 @@ pub fn choose(
     for slot in 1..=nodes {
         let first = before.get(&slot).cloned().into_iter();
         let first = first.chain(defaults_free.then(|| default(slot)));
-        let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
+        let others = std::iter::repeat_with(spare).take(ATTEMPTS_MAX).map(at);
         let found =
             first.chain(others).find(|at| !chosen.values().any(|it| it == at) && is_free(at));
         let found = found.ok_or_else(|| {
@@ -59,7 +67,7 @@ pub fn choose(
 }
 
 /// Chooses the address of an observer: its previous address, else a default port if the machines use the default ports,
-/// else a random port.
+/// else a spare port.
 pub fn for_observer(
     slot: u32,
     before: Option<String>,
@@ -67,14 +75,14 @@ pub fn for_observer(
 ) -> Result<String, Failure> {
     let has_defaults = machines.contains(&at(quorate_client::DEFAULT_PORT));
     let default = has_defaults.then(|| at(OBSERVER_PORT + u16::try_from(slot).unwrap_or(1) - 1));
-    let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
+    let others = std::iter::repeat_with(spare).take(ATTEMPTS_MAX).map(at);
     // Skip the ports of machines that are down, which need them again when they restart.
     let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
     let found = before.into_iter().chain(default).chain(others).find(is_free);
     found.ok_or_else(|| Failure::unavailable("cannot find a free port on 127.0.0.1"))
 }
 
-/// Chooses one address per machine: consecutive ports from `first` if all are free, otherwise random ports.
+/// Chooses one address per machine: consecutive ports from `first` if all are free, otherwise spare ports.
 pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
     let is_free = |at: &String| TcpListener::bind(at).is_ok();
     let defaults: Vec<_> = (first..).take(machines as usize).map(at).collect();
@@ -82,7 +90,7 @@ pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
         return Ok(defaults);
     }
     let mut chosen = BTreeSet::new();
-    for address in std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at).filter(is_free) {
+    for address in std::iter::repeat_with(spare).take(ATTEMPTS_MAX).map(at).filter(is_free) {
         chosen.insert(address);
         if chosen.len() == machines as usize {
             return Ok(chosen.into_iter().collect());
@@ -93,6 +101,30 @@ pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
 
 fn at(port: u16) -> String {
     format!("127.0.0.1:{port}")
+}
+
+/// Returns a port of [`PORTS`]. This user's clusters take them in turn, because a free port may belong to a stopped machine.
+/// Its cluster keeps calling it, and a machine that is called refuses to found another cluster.
+fn spare() -> u16 {
+    next_in_turn(&shared_file("last")).unwrap_or_else(|_| random())
+}
+
+fn next_in_turn(path: &Path) -> io::Result<u16> {
+    // Other users can write to the directory, so follow no link.
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?);
+    file.try_lock()?;
+    let mut bytes = [0; 2];
+    let last = if file.metadata()?.len() == 2 {
+        file.read_exact(&mut bytes)?;
+        u16::from_le_bytes(bytes)
+    } else {
+        random()
+    };
+    let next = Some((last & !1).saturating_add(2)).filter(|it| PORTS.contains(it));
+    let next = next.unwrap_or(PORTS.start);
+    file.write_all_at(&next.to_le_bytes(), 0)?;
+    Ok(next)
 }
 
 fn random() -> u16 {
@@ -112,6 +144,13 @@ pub fn is_free(server: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_port_comes_again_before_all_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let turns = PORTS.step_by(2).map(|_| next_in_turn(&dir.path().join("last")).unwrap());
+        assert_eq!(BTreeSet::from_iter(turns), BTreeSet::from_iter(PORTS.step_by(2)));
+    }
 
     #[test]
     fn no_two_machines_share_a_port_and_taken_ones_are_left_out() {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 /// The ports that tests use. The range lies above the fixed ports in the frozen directories, and between the gateways of
-/// the second and the third machine of `quorate up`. That command's random ports and the ephemeral ports are higher.
+/// the second and the third machine of `quorate up`. That command's spare ports and the ephemeral ports are higher.
 const PORTS: Range<u16> = 13_000..20_000;
 
 const BLOCK_PORTS: u16 = 100;
@@ -59,7 +59,7 @@ pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_pair())
 }
 
-/// Makes local clusters and ledgers choose random ports, until this process exits.
+/// Makes local clusters and ledgers choose spare ports, until this process exits.
 ///
 /// Without this, a test could stop its cluster and lose the default ports to another test's cluster.
 /// [`executable`](crate::executable) calls this function, so it applies to every test that runs a program.
