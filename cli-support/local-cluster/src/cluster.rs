@@ -1,9 +1,8 @@
 //! Starts, supervises and stops the processes of a cluster.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_admin::Operator;
@@ -14,10 +13,11 @@ use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::Role;
 use quorate_transport::boxed;
 use quorate_transport::dial::keeper::identify_all;
+use rustix::process::Signal;
 
 use super::child::{self, ChildProcess};
+use super::gateways;
 use super::ports;
-use quorate_cli_io::address::{ETCD_PORT, MQTT_PORT};
 use quorate_cli_io::exit::{Code, Failure};
 use quorate_cli_io::local::process::{POLL_INTERVAL, Process};
 use quorate_cli_io::local::runtime::{MachineEntry, RuntimeFile};
@@ -85,6 +85,9 @@ impl Cluster {
         let mut known = self.saved_addresses();
         known.extend(before.into_iter().flatten().map(|node| (node.slot, node.server)));
         let addresses = ports::choose(nodes, &known)?;
+        // A dashboard polls the cluster, which would fill a trace.
+        let has_http = self.runtime.trace.is_none();
+        gateways::choose(self.files(), nodes, self.runtime.shard, has_http)?;
         // Use an odd number of registry members. Four tolerate one failure, the same as three.
         let registry_members = match nodes {
             ..3 => 1,
@@ -160,10 +163,18 @@ impl Cluster {
             return Ok(());
         }
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-        let mut init = Command::new(program);
+        let mut init = Command::new(&program);
+        // If we are killed, `init` must stop too. It would keep our directory locked, and could found another cluster that
+        // starts on these ports.
+        if let Some(program) = program.to_str() {
+            init.args(["run-held", &std::process::id().to_string(), "--", program]);
+        }
         init.args(["init", "--server", &self.runtime.servers.join(",")]);
         child::clear_options(&mut init);
-        let output = tokio::task::spawn_blocking(move || init.output()).await;
+        init.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let init = init.spawn().map_err(Failure::cannot("run `quorate init`"))?;
+        let _kill = KillOnDrop(Process::of(init.id()));
+        let output = tokio::task::spawn_blocking(move || init.wait_with_output()).await;
         let output = output.expect("running a program does not panic");
         let output = output.map_err(Failure::cannot("run `quorate init`"))?;
         // An earlier run may have succeeded without recording it.
@@ -319,23 +330,21 @@ impl Cluster {
             let shard = self.runtime.shard.map(|it| format!("shard-{it}-")).unwrap_or_default();
             command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}n{slot}")]);
         }
-        // Each additional shard has its own etcd ports: 2381 for the second, 2383 for the third. Only the first shard
-        // runs MQTT.
-        let (etcd, mqtt) = match self.runtime.shard {
-            None => (Some(ETCD_PORT), Some(MQTT_PORT)),
-            Some(shard) => {
-                (u16::try_from(u64::from(ETCD_PORT) + 2 * u64::from(shard) - 2).ok(), None)
+        let mut dashboard = None;
+        for (option, ports) in gateways::load(&files) {
+            let Some(&port) = ports.get(slot as usize - 1) else { continue };
+            if !gateways::is_free(port) {
+                let advice = self.advice_for_taken_port();
+                print_message(&format!(
+                    "warning: node {slot} runs without {option}, because another program has taken \
+                     127.0.0.1:{port}; {advice}"
+                ));
+                continue;
             }
-        };
-        for (flag, first) in [("--etcd", etcd), ("--mqtt", mqtt)] {
-            if let Some(port) = first.and_then(|first| gateway_port(first, slot)) {
-                command.args([flag, &format!("127.0.0.1:{port}")]);
+            command.args([&option, &format!("127.0.0.1:{port}")]);
+            if option == "--http" {
+                dashboard = Some(port);
             }
-        }
-        // A dashboard polls the cluster, which would fill a trace.
-        let dashboard = dashboard_port(slot).filter(|_| self.runtime.trace.is_none());
-        if let Some(port) = dashboard {
-            command.args(["--http", &format!("127.0.0.1:{port}")]);
         }
         if alphanumeric {
             command.arg("--alphanumeric");
@@ -345,6 +354,17 @@ impl Cluster {
         let process = Process::of(node.child.id());
         self.dashboards.extend(dashboard.map(|port| (slot, port)));
         self.adopt(node, MachineEntry { slot, id, address, server: server.to_owned(), process })
+    }
+
+    /// What to do if a machine cannot have its former port. Stopping a temporary cluster would delete its data.
+    pub(crate) fn advice_for_taken_port(&self) -> &'static str {
+        match self.runtime.scratch {
+            Some(_) => "stop that program, and restart the machine by its number",
+            None => {
+                "stop that program and restart the machine by its number, or move to free ports with \
+                 `quorate down` and `quorate up`"
+            }
+        }
     }
 
     /// Starts a machine with a custom `command`, which must accept the flags of
@@ -440,42 +460,19 @@ impl Cluster {
     }
 }
 
+/// Kills a process if the start is interrupted while it runs.
+struct KillOnDrop(Process);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        self.0.signal(Signal::KILL);
+    }
+}
+
 /// Removes a temporary directory. Checks the name, because it comes from a file that may have been edited.
 pub fn remove_scratch(scratch: &Path) {
     let name = scratch.file_name().map(|name| name.to_string_lossy());
     if name.is_some_and(|name| name.starts_with(SCRATCH_PREFIX)) {
         let _ = std::fs::remove_dir_all(scratch);
-    }
-}
-
-/// Returns a free dashboard port: 4780 for the first machine, 4781 for the second, and so on. If the port is taken,
-/// tries up to nine more in steps of 100.
-fn dashboard_port(slot: u32) -> Option<u16> {
-    let first = quorate_http::PORT.checked_add(u16::try_from(slot).ok()?.checked_sub(1)?)?;
-    let mut ports = (first..=u16::MAX).step_by(100).take(10);
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-}
-
-/// Returns the gateway port of the machine in `slot`. Ports are 10,000 apart: if the first machine has 2379, the second
-/// has 12379.
-fn gateway_port(first: u16, slot: u32) -> Option<u16> {
-    let tens = u16::try_from(slot).ok()?.checked_sub(1)?;
-    tens.checked_mul(10_000)?.checked_add(first)
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_cli_io::args::NODES_MAX;
-
-    use super::*;
-
-    #[test]
-    fn no_gateway_has_a_port_that_a_machine_may_choose() {
-        let etcd = (ETCD_PORT..).step_by(2).take(NODES_MAX as usize);
-        for first in etcd.chain([MQTT_PORT]) {
-            for port in (1..=NODES_MAX).filter_map(|slot| gateway_port(first, slot)) {
-                assert!(!ports::PORTS.contains(&port), "{port}");
-            }
-        }
     }
 }

@@ -97,6 +97,10 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
     // Start all machines before waiting for any of them, because registering requires a majority.
     for entry in &entries {
         kill_process(entry.process).await?;
+        if !ports::is_free(&entry.server) {
+            let why = format!("another program has taken {} or {}", entry.server, entry.address);
+            return Err(Failure::unavailable(why).hint(cluster.advice_for_taken_port()));
+        }
         cluster.start_machine(entry.slot, &entry.server, entry.id, false)?;
     }
     drop(port_lock);

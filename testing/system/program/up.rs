@@ -1,12 +1,14 @@
 //! `quorate up` with real processes. Each test has its own directory, and so its own cluster.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use quorate_harness::{
-    Detached, Process, is_alive, pids, problems_of_cluster, quorate, run_ok, run_script, runtime,
-    stderr, stdout, wait_until,
+    Detached, Outside, Process, is_alive, pids, problems_of_cluster, quorate, run_ok, run_script,
+    runtime, stderr, stdout, wait_until,
 };
 use serde_json::Value as Json;
 
@@ -449,6 +451,105 @@ fn the_children_stop_when_up_is_killed() {
     let again = run_script(cluster.dir.path(), &["up"], "read k\n");
     assert_eq!(again.status.code(), Some(0), "{}", stderr(&again));
     assert_eq!(stdout(&again), "v\n");
+}
+
+#[test]
+fn the_founding_stops_when_up_is_killed() {
+    check_founding_stops(rustix::process::Signal::KILL);
+}
+
+#[test]
+fn the_founding_stops_when_up_is_terminated() {
+    check_founding_stops(rustix::process::Signal::TERM);
+}
+
+fn check_founding_stops(sent: rustix::process::Signal) {
+    // The second machine cannot start, so `quorate init` waits 15 s for it.
+    let dir = tempfile::tempdir().unwrap();
+    let broken = dir.path().join(".quorate/node-2");
+    std::fs::create_dir_all(&broken).unwrap();
+    std::fs::write(broken.join("server"), "").unwrap();
+    let mut command = quorate(dir.path(), &["up", "--nodes", "3"]);
+    let mut up = Process::spawn_logged(command.stdin(Stdio::piped()), &dir.path().join("log"));
+    let mut init = None;
+    wait_until("the founding has begun", || {
+        let args = ["-P", &up.child.id().to_string(), "-f", "quorate init"];
+        init = stdout(&Command::new("pgrep").args(args).output().unwrap()).trim().parse().ok();
+        init.is_some()
+    });
+    signal(up.child.id(), sent);
+    let sent_at = Instant::now();
+    wait_until("the founding has stopped", || !is_alive(init.unwrap()));
+    assert!(sent_at.elapsed() < Duration::from_secs(10));
+    up.wait_ended();
+}
+
+/// Returns the ports of the etcd, MQTT and HTTP gateways in the output of `quorate up`.
+fn gateway_ports(said: &str) -> Vec<u16> {
+    let lines = said.lines().filter(|it| it.contains(" clients: ") || it.starts_with("HTTP API"));
+    let ports = lines.flat_map(|line| line.split("127.0.0.1:").skip(1));
+    ports.map(|it| it.split([',', '/']).next().unwrap().parse().unwrap()).collect()
+}
+
+#[test]
+fn a_new_cluster_leaves_a_stopped_machine_its_gateway_ports() {
+    Outside::create().run(|| {
+        let (first, said) = Detached::start_and_listen(&[]);
+        let documented = [2379, 12379, 22379, 1883, 11883, 21883, 4780, 4781, 4782];
+        assert_eq!(gateway_ports(&said), documented, "{said}");
+        run_ok(first.dir(), &["up", "kill", "1"]);
+
+        let (second, said) = Detached::start_and_listen(&["--nodes", "1"]);
+        let others = gateway_ports(&said);
+        assert_eq!(others, [2399, 1903, 4880], "{said}");
+
+        // A restarted machine has its former ports, even if the default ports have become free.
+        let listens = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
+        run_ok(first.dir(), &["up", "restart"]);
+        assert!(documented.into_iter().all(listens));
+        drop(first);
+        run_ok(second.dir(), &["up", "restart", "1"]);
+        assert!(others.into_iter().all(listens));
+    });
+}
+
+#[test]
+fn a_stopped_cluster_gets_its_gateway_ports_again_or_warns() {
+    Outside::create().run(|| {
+        let up = |cluster: &Detached| {
+            stderr(&quorate(cluster.dir(), &["up", "--detach"]).output().unwrap())
+        };
+        let [first, second] = [(); 2].map(|()| Detached::start(&["--nodes", "1"]));
+        for cluster in [&first, &second] {
+            run_ok(cluster.dir(), &["down"]);
+        }
+        let said = up(&second);
+        assert_eq!(gateway_ports(&said), [2399, 1903, 4880], "{said}");
+        assert!(!said.contains("warning"), "{said}");
+
+        let _taken = TcpListener::bind("127.0.0.1:2379").unwrap();
+        let said = up(&first);
+        assert_eq!(gateway_ports(&said), [2419, 1883, 4780], "{said}");
+        assert!(said.contains("warning") && said.contains("127.0.0.1:2379"), "{said}");
+    });
+}
+
+#[test]
+fn a_restart_reports_the_ports_that_another_program_has_taken() {
+    Outside::create().run(|| {
+        let cluster = Detached::start(&["--nodes", "1"]);
+        let dir = cluster.dir();
+        let restart_without = |address: &str| {
+            run_ok(dir, &["up", "kill", "1"]);
+            let _taken = TcpListener::bind(address).unwrap();
+            let restart = quorate(dir, &["up", "restart"]).output().unwrap();
+            let said = stderr(&restart);
+            assert!(said.contains(address) && said.contains("`quorate down`"), "{said}");
+            restart.status.success()
+        };
+        assert!(restart_without("127.0.0.1:2379"));
+        assert!(!restart_without(runtime(dir).unwrap()["servers"][0].as_str().unwrap()));
+    });
 }
 
 #[test]
