@@ -2,6 +2,7 @@
 //! `import`.
 //!
 //! * `operator`: RPCs to individual servers and nodes.
+//! * `probe`: the answer of one address to a status request, and how long to wait for it.
 //! * `access`: reads and changes users and roles.
 //! * [`health`]: assesses a cluster from the status reports of its processes.
 //! * [`events`]: tells the record of failovers and of changes of the members.
@@ -20,6 +21,7 @@
 //! Everything here uses the router of [`quorate_client`]. This crate does not parse arguments, and does not print.
 
 mod operator;
+mod probe;
 mod access;
 pub mod health;
 pub mod events;

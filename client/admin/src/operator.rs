@@ -26,6 +26,7 @@ use quorate_transport::{CallError, ConnectError};
 use tokio::time::Instant;
 
 use crate::error::{NoServer, NoStatus, OperatorError};
+use crate::probe::{Patience, Probed};
 
 /// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
@@ -36,6 +37,9 @@ const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 /// The factor for a process that closes connections. A crowd from the client's own address can push out every new
 /// handshake for several seconds.
 const CROWDED_TIMEOUTS: u32 = 10;
+
+/// The most to which that factor extends a timeout.
+const CROWDED_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The status of a cluster, collected from the processes that responded.
 #[derive(Clone, Debug)]
@@ -99,42 +103,6 @@ impl NodeReport {
     }
 }
 
-/// The result of probing an address.
-enum Probed {
-    Server(Box<ServerStatus>),
-    Node(Result<Box<NodeStatus>, NoStatus>, BTreeMap<NodeId, String>),
-    Silent(CallError),
-}
-
-impl Probed {
-    /// Discards a response that came from another cluster. This check is needed because the connection cannot reject
-    /// other clusters until it knows its own cluster id, and an address may respond before then.
-    fn of_cluster(self, address: &str, ours: ClusterId, has_rivals: bool) -> Self {
-        let Some(theirs) = self.cluster().filter(|it| *it != ours) else { return self };
-        let why = match (ours == ClusterId::default(), has_rivals) {
-            (true, false) => return self,
-            (true, true) => {
-                "but the given addresses lead to several clusters; give only those of one"
-                    .to_owned()
-            }
-            (false, _) => format!("not to {ours}; specify an address of your own cluster"),
-        };
-        Self::Silent(CallError::Rejected(ConnectError::Rejected(format!(
-            "{address} belongs to cluster {theirs}, {why}"
-        ))))
-    }
-
-    fn cluster(&self) -> Option<ClusterId> {
-        let cluster = match self {
-            // A server without a registry reports a provisional id.
-            Self::Server(status) => (!status.nodes.is_empty()).then_some(status.cluster),
-            Self::Node(Ok(status), _) => status.cluster,
-            Self::Node(Err(_), _) | Self::Silent(_) => None,
-        };
-        cluster.filter(|it| *it != ClusterId::default())
-    }
-}
-
 /// Sends administrative RPCs to the processes of one cluster: the shard that the router's addresses belong to.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator<'a>(&'a Router);
@@ -148,10 +116,18 @@ impl<'a> Operator<'a> {
     /// Requests the status of all servers and nodes concurrently. A process that does not respond in time is reported
     /// as silent. The time limit is `timeout` plus the connection setup time on this network.
     pub fn status(self, timeout: Duration) -> BoxFuture<'a, ClusterStatus> {
-        Box::pin(self.ask_all(timeout))
+        Box::pin(async move {
+            let mut patience = Patience::default();
+            let status = self.ask_all(timeout, &mut patience).await;
+            // Commands such as `machine drain` decide by this status, so it must be recent.
+            if patience.has_waited && status.cluster.is_some() && !self.links().is_machine() {
+                return self.ask_all(timeout, &mut patience).await;
+            }
+            status
+        })
     }
 
-    async fn ask_all(self, timeout: Duration) -> ClusterStatus {
+    async fn ask_all(self, timeout: Duration, patience: &mut Patience) -> ClusterStatus {
         let first_contact = self.identify(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS)).await;
         let timeout = self.with_setup(timeout);
         let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
@@ -166,15 +142,21 @@ impl<'a> Operator<'a> {
         let mut clock_offsets_ms = BTreeMap::new();
         // Each later round queries the processes discovered in the previous round.
         for _ in 0..STATUS_ROUNDS {
-            let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
+            let asks =
+                asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout, patience));
             let began_ms = now_ms();
+            let began = Instant::now();
             let answers = join_all(asks.map(async |ask| (ask.await, now_ms()))).await;
+            patience.has_waited |= began.elapsed() > timeout.saturating_mul(2);
             let clusters = BTreeSet::from_iter(answers.iter().filter_map(|(it, _)| it.cluster()));
             if first_contact.is_err() && clusters.len() == 1 {
                 // A crowded process has answered late. Only the given addresses are dialed until the cluster is known.
                 let _ = self.identify(self.if_crowded(timeout)).await;
             }
             for (address, (answer, ended_ms)) in asked.into_iter().zip(answers) {
+                if matches!(answer, Probed::Silent(_) | Probed::Node(Err(_), _)) {
+                    patience.failed.insert(address.clone());
+                }
                 match answer.of_cluster(&address, self.links().cluster(), clusters.len() > 1) {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
@@ -253,19 +235,30 @@ impl<'a> Operator<'a> {
     }
 
     /// Requests the status of a process. A crowd can fill its room for handshakes, so a closed connection is tried again.
-    async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
-        let mut deadline = deadline_after(timeout);
+    async fn probe(
+        self,
+        address: &str,
+        is_node: bool,
+        timeout: Duration,
+        patience: &Patience,
+    ) -> Probed {
+        let usual_deadline = deadline_after(timeout);
+        let mut deadline = usual_deadline;
         let deadline_if_crowded = deadline_after(self.if_crowded(timeout));
         let mut busy = None;
         loop {
             let probed = self.probe_once(address, is_node, deadline).await;
+            if let Probed::Server(status) = &probed {
+                patience.server.get_or_init(|| (**status).clone());
+            }
             let (Probed::Silent(error) | Probed::Node(Err(NoStatus::Call(error)), _)) = &probed
             else {
                 return probed;
             };
             let is_crowded = error.is_busy() || matches!(error, CallError::Lost { .. });
             if is_crowded {
-                deadline = deadline_if_crowded;
+                let waits = patience.waits_for(address, is_node);
+                deadline = if waits { deadline_if_crowded } else { usual_deadline };
             }
             // The last attempt has had little time, so its error says less.
             if Instant::now() >= deadline {
@@ -375,8 +368,10 @@ impl<'a> Operator<'a> {
 
     /// A machine keeps its connections, and must answer a scrape of its metrics in time, so it waits less.
     fn if_crowded(self, timeout: Duration) -> Duration {
-        let is_machine = self.links().is_machine();
-        timeout.saturating_mul(if is_machine { FIRST_CONTACT_TIMEOUTS } else { CROWDED_TIMEOUTS })
+        if self.links().is_machine() {
+            return timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS);
+        }
+        timeout.saturating_mul(CROWDED_TIMEOUTS).min(CROWDED_TIMEOUT_MAX).max(timeout)
     }
 
     fn links(self) -> &'a Links {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_harness::{Fleet, Outside, stderr, stdout, wait_until};
@@ -278,6 +279,33 @@ fn status_calls_again_if_a_crowded_machine_closes_its_connections() {
         let status = outside.run(|| fleet.run_ok(&["status", "--server", &address]));
         assert!(!status.contains("does not answer"), "{closed:?}: {status}");
     }
+}
+
+#[test]
+fn a_dead_tunnel_beside_a_working_one_costs_status_only_its_timeout() {
+    let fleet = Fleet::founded(1);
+    let mut outside = Outside::create();
+    let dead = outside.forward(&crowded(&fleet.addresses[0], 0..usize::MAX));
+    let tunnels = format!("{dead},{}", outside.forward(&fleet.addresses[0]));
+    let began = Instant::now();
+    let status = stdout(&outside.run(|| fleet.run(&["status", "--json", "--server", &tunnels])));
+    assert!(began.elapsed() < Duration::from_secs(8), "{status}");
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&status).unwrap()["serves"], true);
+}
+
+#[test]
+fn status_is_recent_after_waiting_for_a_dead_machine_behind_a_proxy() {
+    let mut fleet = Fleet::founded(3);
+    let [proxied, other] = [1, 2].map(|it| (fleet.coordinator() + it) % 3);
+    fleet.kill(proxied);
+    let proxy = TcpListener::bind(node_beside(&fleet.addresses[proxied]).unwrap()).unwrap();
+    std::thread::spawn(move || proxy.incoming().for_each(drop));
+    let status = fleet.command(&["status"]).spawn().unwrap();
+    // By now, `status` has the answers of the other two, and waits for the first.
+    std::thread::sleep(Duration::from_secs(3));
+    fleet.kill(other);
+    let status = status.wait_with_output().unwrap();
+    assert_eq!(status.status.code(), Some(5), "{}", stdout(&status));
 }
 
 #[test]
