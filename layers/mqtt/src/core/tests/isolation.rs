@@ -1,4 +1,5 @@
-//! Tests in which one user takes a count to its limit, and a neighbour must not notice.
+//! Tests in which one user takes a count to its limit, and a neighbour must not notice. While its inbox is that busy, the
+//! user's own devices must still get no message twice.
 
 use std::num::NonZeroU16;
 
