@@ -34,6 +34,13 @@ struct WatchedNode {
     reported_at: Option<Moment>,
 }
 
+/// How ready a node is to take over.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standing {
+    pub(super) position: EntryId,
+    pub(super) is_catching_up: bool,
+}
+
 /// The failure detector. Stores the last heartbeat of each other node, and its arrival time.
 #[derive(Clone, Debug, Default)]
 pub struct FailureDetector {
@@ -153,30 +160,35 @@ impl FailureDetector {
     }
 
     /// Returns the node that this node votes for as coordinator. The candidates are the nodes that appear to be alive
-    /// and whose log is within one batch of the highest known position. The candidate with the lowest id wins.
+    /// and whose log is within one batch of the highest known position. The candidate with the lowest id wins, but one
+    /// that is still catching up comes last, because all writes would wait for it.
     fn vote(
         &self,
         now: Moment,
         me: NodeId,
-        position: EntryId,
+        own: Standing,
         view: &View,
         settings: &Settings,
     ) -> NodeId {
-        let alive: BTreeMap<NodeId, EntryId> = view
+        let alive: BTreeMap<NodeId, Standing> = view
             .members
             .iter()
             .filter(|node| *node != view.coordinator)
             .filter_map(|node| {
                 if node == me {
-                    return Some((me, position));
+                    return Some((me, own));
                 }
+                let Beat { position, is_catching_up, .. } = self.peers.get(&node)?.beat;
                 let is_fit = self.is_available(now, node, settings);
-                is_fit.then(|| (node, self.peers[&node].beat.position))
+                is_fit.then_some((node, Standing { position, is_catching_up }))
             })
             .collect();
-        let best = alive.values().map(|position| position.index.0).max().unwrap_or_default();
-        let near = |position: &EntryId| position.index.0.saturating_add(BATCH_ENTRIES_MAX as u64);
-        alive.iter().find(|(_, position)| near(position) >= best).map_or(me, |(node, _)| *node)
+        let best = alive.values().map(|it| it.position.index.0).max().unwrap_or_default();
+        let near = |it: &Standing| it.position.index.0.saturating_add(BATCH_ENTRIES_MAX as u64);
+        let candidates = alive.iter().filter(|(_, it)| near(it) >= best);
+        candidates
+            .min_by_key(|(node, it)| (it.is_catching_up, **node))
+            .map_or(me, |(node, _)| *node)
     }
 
     /// Reports the silent members of the active view for as long as they stay silent.
@@ -184,7 +196,7 @@ impl FailureDetector {
         &mut self,
         now: Moment,
         me: NodeId,
-        position: EntryId,
+        own: Standing,
         view: &View,
         settings: &Settings,
         effects: &mut Vec<Effect>,
@@ -197,7 +209,7 @@ impl FailureDetector {
         let has_failed = || self.suspects(now, coordinator, settings) || lost_server;
         if coordinator != me && has_failed() {
             if self.begin_report(now, coordinator) {
-                let vote = self.vote(now, me, position, view, settings);
+                let vote = self.vote(now, me, own, view, settings);
                 let report = Report { epoch: view.epoch, reporter: me, vote };
                 effects.push(Effect::AskServer(RegistryRequest::ReportCoordinator { report }));
             }

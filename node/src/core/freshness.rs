@@ -6,7 +6,7 @@
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::rpc::replica::Append;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Millis, Moment};
 
 /// Tracks when the state was last known to be up to date.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,10 +27,32 @@ impl Freshness {
         }
     }
 
+    /// Whether the state has not been up to date since the start, or has lacked a committed entry for longer than `time`.
+    /// The silence of the coordinator does not change this.
+    pub(super) fn lags(&self, now: Moment, time: Millis) -> bool {
+        self.complete_at.is_none() || self.target.is_some_and(|(at, _)| now.since(at) > time)
+    }
+
     /// Records that the state has applied all entries up to `applied`.
     pub(super) fn applied(&mut self, applied: EntryId) {
         if let Some((at, _)) = self.target.take_if(|(_, committed)| *committed <= applied) {
             self.complete_at = Some(at);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_lags_while_a_committed_entry_waits_for_long() {
+        let entry = EntryId::new(1, 1);
+        let mut freshness =
+            Freshness { complete_at: Some(Moment(0)), target: Some((Moment(0), entry)) };
+        let lags = |it: Freshness, after| it.lags(Moment(0) + Millis(after), Millis(1_000));
+        assert!(!lags(freshness, 1_000) && lags(freshness, 1_001));
+        freshness.applied(entry);
+        assert!(!lags(freshness, 60_000));
     }
 }

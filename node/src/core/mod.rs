@@ -30,9 +30,12 @@ use quorate_protocol::view::{Directory, Members, Registration, View};
 
 use effect::Effect;
 use event::{Arrival, Event};
-use failure_detector::FailureDetector;
+use failure_detector::{FailureDetector, Standing};
 use freshness::Freshness;
 use replica::{Recovered, Replica};
+
+/// A state is behind if it may be older than this multiple of `suspect_after`. A normal failover takes less time.
+pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
 /// The shortest time between two requests for the server's settings.
 pub const SETTINGS_INTERVAL_MIN: Millis = Millis(1_000);
@@ -160,6 +163,12 @@ impl Core {
         Some(since_complete.max(since_majority))
     }
 
+    /// Whether this node would have much to load or apply before it could serve as coordinator.
+    fn is_catching_up(&self, now: Moment) -> bool {
+        let time = self.settings.suspect_after_ms.times(BEHIND_AFTER_SUSPECTS);
+        !self.replica.has_state() || self.freshness.lags(now, time)
+    }
+
     /// Returns when the state last had every entry that its coordinator had committed.
     pub(crate) fn complete_at(&self) -> Option<Moment> {
         self.freshness.complete_at
@@ -248,7 +257,7 @@ impl Core {
     }
 
     /// Returns the information that the server requests before it appoints a coordinator.
-    pub(crate) fn survey(&self) -> Survey {
+    pub(crate) fn survey(&self, now: Moment) -> Survey {
         Survey {
             node: self.node().filter(|_| self.registered),
             disk_id: self.myself.disk_id,
@@ -256,6 +265,7 @@ impl Core {
             position: self.replica.position(),
             lost_data: self.replica.lost_data(),
             leaving: self.stopping,
+            is_catching_up: self.is_catching_up(now),
         }
     }
 
@@ -374,8 +384,11 @@ impl Core {
         if !self.registered || self.stopping {
             return;
         }
-        let position = self.replica.position();
-        self.detector.report(now, me, position, &self.view, &self.settings, effects);
+        let own = Standing {
+            position: self.replica.position(),
+            is_catching_up: self.is_catching_up(now),
+        };
+        self.detector.report(now, me, own, &self.view, &self.settings, effects);
     }
 
     /// Whether another member is alive and not stopping, so that it could take over.
@@ -429,7 +442,12 @@ impl Core {
     }
 
     /// This node's next heartbeat; `None` before it has registered.
-    pub(crate) fn beat(&self, lost_server: bool, state_bytes_max: u64) -> Option<Beat> {
+    pub(crate) fn beat(
+        &self,
+        now: Moment,
+        lost_server: bool,
+        state_bytes_max: u64,
+    ) -> Option<Beat> {
         let node = self.node().filter(|_| self.registered)?;
         Some(Beat {
             node,
@@ -442,6 +460,7 @@ impl Core {
             settings: self.settings.version,
             state_bytes_max,
             lost_server,
+            is_catching_up: self.is_catching_up(now),
         })
     }
 }

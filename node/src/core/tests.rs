@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1]
-//!     [remembered=] [needs-copy=] [marked=] [unknown=]
+//!     [remembered=] [needs-copy=] [marked=] [unknown=] [catching-up=]
 //!                                 starts a node with this disk state; `remembered`: the checkpoint recorded
 //!                                 in the log; `unknown`: the node has never registered
 //! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [marked=]
@@ -18,7 +18,7 @@
 //! copy-from CALL e3/n1 source=n3 [differs=]
 //! copied VERSION | failed
 //! persisted [STEP], applied [VERSION], checkpoint VERSION, dropped VERSION, damaged
-//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=] [call=]
+//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=] [call=] [catching-up=]
 //!                                 `call`: it arrives in a call, and not in an answer
 //!     [limit=]                    `limit`: the sender's `state_bytes_max`
 //! refused NODE
@@ -122,6 +122,9 @@ impl Runner {
         let found = Recovered { log, applied, needs_snapshot: args.flag("needs-copy") };
         let known = !args.flag("unknown");
         self.core = Core::new(myself(me, known), self.settings.clone(), found);
+        if !args.flag("catching-up") {
+            self.core.freshness.complete_at = Some(self.now);
+        }
         Ok(())
     }
 
@@ -175,6 +178,7 @@ impl Runner {
                 settings: args.key("settings")?.unwrap_or_default(),
                 state_bytes_max: args.key("limit")?.unwrap_or(u64::MAX),
                 lost_server: args.flag("lost"),
+                is_catching_up: args.flag("catching-up"),
             }),
             arrival,
         ))
@@ -290,7 +294,7 @@ impl goldenscript::Runner for Runner {
                 None => "no check-in\n".to_owned(),
             },
             "survey" => {
-                format!("c{}: {}\n", call(&mut args)?.0, print::survey(&self.core.survey()))
+                format!("c{}: {}\n", call(&mut args)?.0, print::survey(&self.core.survey(self.now)))
             }
             name => {
                 let event = self.event(name, &mut args)?;

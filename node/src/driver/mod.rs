@@ -420,7 +420,7 @@ impl Driver {
     #[must_use]
     pub fn beat(&self) -> Option<Beat> {
         let lost = self.coordinator.as_ref().is_some_and(Coordinator::has_lost_server);
-        self.node.beat(lost, self.state_bytes_max)
+        self.node.beat(self.now, lost, self.state_bytes_max)
     }
 
     /// The time of the last input.

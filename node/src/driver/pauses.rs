@@ -150,8 +150,12 @@ impl Driver {
         let absent = std::mem::take(&mut pauses.absent);
         let since = pauses.working_at.replace(self.now);
         let trusted_from = std::mem::take(&mut pauses.trusted_from);
-        let Some(since) = since.filter(|since| *since >= trusted_from) else { return };
-        let pause = Pause { length: self.now.since(since), is_bound, absent };
+        let since = since.filter(|since| *since >= trusted_from);
+        let pause = since.map(|since| Pause { length: self.now.since(since), is_bound, absent });
+        // The server's bound ends at the activation. It must learn when the new view began to serve.
+        if pause.is_none() && !began_epoch {
+            return;
+        }
         if pauses.unreported.len() == UNREPORTED_MAX {
             pauses.unreported.pop_front();
         }

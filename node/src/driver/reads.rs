@@ -9,8 +9,9 @@ use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, CallPurpose, Driver, Output, QueuedEvent, Response};
+use crate::core::BEHIND_AFTER_SUSPECTS;
 use crate::core::event::Event;
-use crate::reader::{Answers, BEHIND_AFTER_SUSPECTS, Reader, other_shard};
+use crate::reader::{Answers, Reader, other_shard};
 
 impl Answers for Vec<Output> {
     fn answer(&mut self, call: CallId, response: KvResponse) {

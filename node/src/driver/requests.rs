@@ -79,7 +79,7 @@ impl Driver {
     fn take_appoint(&mut self, call: CallId, request: AppointeeRequest) {
         let event = match request {
             AppointeeRequest::Survey {} => {
-                let survey = AppointeeResponse::Survey(self.node.survey());
+                let survey = AppointeeResponse::Survey(self.node.survey(self.now));
                 return self.answer(call, Response::Appoint(survey));
             }
             AppointeeRequest::Appoint { appointment } => {

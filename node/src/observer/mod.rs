@@ -36,9 +36,10 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
+use crate::core::BEHIND_AFTER_SUSPECTS;
 use crate::core::event::CallId;
 use crate::driver::Probe;
-use crate::reader::{BEHIND_AFTER_SUSPECTS, Reader, WaitingCalls};
+use crate::reader::{Reader, WaitingCalls};
 use checkpoints::Checkpoints;
 use follow::Following;
 use requests::Forwarded;

@@ -27,9 +27,6 @@ use crate::core::event::CallId;
 #[cfg(test)]
 pub(crate) use reads::WaitingRead;
 
-/// A state is behind if it may be older than this multiple of `suspect_after`. A normal failover takes less time.
-pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
-
 /// The waiting calls, and the cost that each user has incurred.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingCalls {

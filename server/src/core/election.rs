@@ -133,13 +133,14 @@ impl Election {
         self.surveys.get(&node).map(|survey| survey.position).unwrap_or_default()
     }
 
-    /// Returns the candidate with the most votes or, if there are no votes, the one with the most up-to-date log. Ties
-    /// are broken at random. Nodes in `last_resort` rank below all others, regardless of their votes.
+    /// Returns the candidate with the most votes. Among equals, prefers one that has caught up and then, if there are no
+    /// votes, the most up-to-date log. Ties are broken at random. Nodes in `last_resort` rank below all others.
     fn choose(&self, candidates: &Members, rng: &mut SeededRng) -> Option<NodeId> {
         let rank = |node: NodeId| {
             let votes = self.votes.values().filter(|vote| **vote == node).count();
             let held = self.votes.is_empty().then(|| self.position(node));
-            (!self.last_resort.contains(&node), votes, held)
+            let has_caught_up = self.surveys.get(&node).is_some_and(|it| !it.is_catching_up);
+            (!self.last_resort.contains(&node), votes, has_caught_up, held)
         };
         let best = candidates.iter().map(rank).max()?;
         let tied: Vec<_> = candidates.iter().filter(|node| rank(*node) == best).collect();

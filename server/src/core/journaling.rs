@@ -4,7 +4,7 @@
 //! pause of writes is then only a bound, until the new coordinator reports what it has measured.
 
 use quorate_protocol::events::{ClusterEvent, EventKind, LeaveReason, Pause, TakeoverReason};
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::registry::PauseReport;
 use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::{Members, View};
@@ -124,9 +124,33 @@ impl Core {
         }
     }
 
-    /// Records a pause that a coordinator has measured.
+    /// Moves the events of a view to the time at which it began to serve, and extends their bound. That can be long after the
+    /// activation, if the coordinator had to replay its log.
+    fn postpone_activation(&mut self, epoch: Epoch, served_at: Timestamp) {
+        let is_early =
+            |it: &ClusterEvent| it.epoch == epoch && served_at.since(it.at) > CLOCK_ERROR;
+        if !self.state.journal.events.iter().any(is_early) {
+            return;
+        }
+        for event in self.change().journal.events.iter_mut().filter(|it| is_early(it)) {
+            if let Some(bound) = event.pause.as_mut().filter(|it| it.is_bound) {
+                bound.length = Millis(bound.length.0.saturating_add(served_at.since(event.at).0));
+            }
+            if event.times == 1 {
+                event.first_at = served_at;
+            }
+            event.at = served_at;
+        }
+    }
+
+    /// Records a pause that a coordinator has measured, or only its end.
     pub(super) fn record_pause(&mut self, report: PauseReport) {
         let PauseReport { claim, began_epoch, pause, ended_at } = report;
+        let at = ended_at.min(self.time);
+        if began_epoch {
+            self.postpone_activation(claim.epoch, at);
+        }
+        let Some(pause) = pause else { return };
         if began_epoch {
             let mut events = self.state.journal.events.iter_mut();
             let bound = events.find(|it| it.epoch == claim.epoch).and_then(|it| it.pause.as_mut());
@@ -137,7 +161,6 @@ impl Core {
             }
             return;
         }
-        let at = ended_at.min(self.time);
         let is_later = |it: &ClusterEvent| it.epoch > claim.epoch;
         // A coordinator that continues after it was deposed knows only that it has paused itself.
         let deposes =

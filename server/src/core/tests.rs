@@ -13,13 +13,13 @@
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]
 //! propose EPOCH NODE MEMBER… [stalled=n3]
 //! progress EPOCH NODE           activate EPOCH NODE
-//! pause EPOCH NODE MS [began=] [ABSENT…]
+//! pause EPOCH NODE (MS [ABSENT…] | unmeasured=) [began=]
 //! live EPOCH NODE [shard=2] [n1=1.5 …]
 //! set NAME VALUE                revoke CERTIFICATE
 //! remove NODE…                  replace SERVER SERVER
 //! drain NODE [to=n2]            
 //! nodes, coordinator, settings, status, events, check-in NODE
-//! answer NODE… [position=1.2 promised=e1/n1 marked= leaving= unregistered=
+//! answer NODE… [position=1.2 promised=e1/n1 marked= leaving= catching-up= unregistered=
 //!               disk=z survey=3]
 //! no_listener NODE…             the address refuses connections
 //! timeout NODE…                 no answer in time
@@ -211,6 +211,7 @@ impl Runner {
         let promised = args.key_as("promised", promise)?.unwrap_or_default();
         let lost_data = args.flag("marked");
         let leaving = args.flag("leaving");
+        let is_catching_up = args.flag("catching-up");
         let unregistered = args.flag("unregistered");
         let disk_id = args.key_as("disk", disk_id)?;
         let late = args.key("survey")?.map(SurveyId);
@@ -225,6 +226,7 @@ impl Runner {
                 position: position.or(floor).unwrap_or_default(),
                 lost_data,
                 leaving,
+                is_catching_up,
             };
             let id = late.unwrap_or(self.survey);
             output += &self.step(Event::SurveyAnswer(id, node, Ok(survey)));
@@ -337,8 +339,12 @@ impl Runner {
             "pause" => {
                 let claim = claim(args)?;
                 let began_epoch = args.flag("began");
-                let length = Millis(args.take()?);
-                let pause = Pause { length, is_bound: false, absent: args.rest()? };
+                let pause = if args.flag("unmeasured") {
+                    None
+                } else {
+                    let length = Millis(args.take()?);
+                    Some(Pause { length, is_bound: false, absent: args.rest()? })
+                };
                 let report = PauseReport { claim, began_epoch, pause, ended_at: self.time() };
                 RegistryRequest::ReportPause { report }
             }

@@ -34,6 +34,8 @@ pub struct Survey {
     pub lost_data: bool,
     /// Whether the node is about to stop.
     pub leaving: bool,
+    /// Whether the node's state is far behind, so that it could not serve soon after a takeover.
+    pub is_catching_up: bool,
 }
 
 /// A proposed view whose coordinator is the receiver.

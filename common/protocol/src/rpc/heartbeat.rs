@@ -37,4 +37,6 @@ pub struct Beat {
     /// Whether the sender is the coordinator and has failed to reach the server `reconnect_attempts` times. If so,
     /// nodes that can still reach the server are allowed to depose the sender.
     pub lost_server: bool,
+    /// Whether the sender's state is far behind, for example because it is replaying its log after a restart.
+    pub is_catching_up: bool,
 }

@@ -162,7 +162,8 @@ pub struct PauseReport {
     pub claim: Promise,
     /// Whether the pause ended with the start of that epoch.
     pub began_epoch: bool,
-    pub pause: Pause,
+    /// `None` if the sender has seen only the end of the pause.
+    pub pause: Option<Pause>,
     /// When the pause ended, by the sender's clock. An age would not include the delay of the report.
     pub ended_at: Timestamp,
 }

@@ -437,7 +437,10 @@ impl Traced for RegistryRequest {
             }
             Self::Progress { view } | Self::Activate { view } => out.field("epoch", view.epoch),
             Self::ReportLive { live } => out.field("epoch", live.claim.epoch),
-            Self::ReportPause { report } => out.field("length", report.pause.length),
+            Self::ReportPause { report } => match &report.pause {
+                Some(pause) => out.field("length", pause.length),
+                None => out,
+            },
             Self::Set { change } => {
                 out.field("setting", &change.name).field("to_value", &change.value)
             }

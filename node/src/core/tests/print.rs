@@ -130,7 +130,7 @@ pub(super) fn introduction(core: &Core) -> String {
     let identity = request.identity.map_or("a new node".to_owned(), |it| {
         format!("{} promised {} at {}", it.node, it.promised, it.position)
     });
-    let beat = core.beat(false, 0);
+    let beat = core.beat(quorate_protocol::time::Moment::default(), false, 0);
     assert_eq!(beat.is_some(), core.is_registered());
     let beat = beat.map_or("no heartbeat".to_owned(), |it| {
         let leaving = if it.leaving { " leaving" } else { "" };

@@ -264,6 +264,7 @@ fn beat() -> Beat {
         settings: 3,
         state_bytes_max: 1 << 30,
         lost_server: true,
+        is_catching_up: false,
     }
 }
 
@@ -357,6 +358,7 @@ pub(crate) fn answers(seeds: &Seeds) {
         position: entry_id(7),
         lost_data: false,
         leaving: false,
+        is_catching_up: false,
     };
     answer(
         seeds,
