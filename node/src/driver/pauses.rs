@@ -1,7 +1,8 @@
 //! Measures the pauses of writes, for the registry's record of events.
 //!
 //! Every node notes when it last saw the cluster work. A node that begins to serve as coordinator, or that commits again
-//! after a long time, reports the time since then. No decision depends on this.
+//! after a long time, reports the time since then. A new coordinator that does not know when the pause began, for example
+//! after a restart, reports only its end. No decision depends on this.
 
 use std::collections::{BTreeMap, VecDeque};
 

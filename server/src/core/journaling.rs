@@ -1,7 +1,8 @@
 //! Turns activations and reported pauses into events.
 //!
 //! The reason for a view is noted with the resignation or the proposal, and becomes an event at the activation. The
-//! pause of writes is then only a bound, until the new coordinator reports what it has measured.
+//! pause of writes is then only a bound, until the new coordinator reports what it has measured. If it reports only when
+//! it began to serve, the bound is extended to that time.
 
 use quorate_protocol::events::{ClusterEvent, EventKind, LeaveReason, Pause, TakeoverReason};
 use quorate_protocol::ids::{Epoch, NodeId};
