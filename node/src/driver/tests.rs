@@ -6,6 +6,7 @@ mod watches;
 use quorate_protocol::access::{Author, Principal, Proof};
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::command::{Lifetime, Put, WatchScope};
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
 use quorate_protocol::rpc::bulk::{BulkRequest, OpenTransfer};
 use quorate_protocol::rpc::kv::{Read, Watch};
@@ -108,6 +109,20 @@ fn the_coordinator_hears_of_each_slice() {
         driver.work.back(),
         Some(QueuedEvent::Coordinator(CoordinatorEvent::Applied { through: EntryId::ZERO, .. }))
     ));
+}
+
+#[test]
+fn a_restarted_coordinator_reports_when_it_began_to_serve() {
+    for began_epoch in [true, false] {
+        let mut driver = driver();
+        driver.commits_again(Promise { epoch: Epoch(2), coordinator: NodeId(1) }, began_epoch);
+        driver.report_pauses();
+        let is_reported = matches!(
+            driver.outputs().pop(),
+            Some(Output::AskServer(RegistryRequest::ReportPause { report })) if report.pause.is_none()
+        );
+        assert_eq!(is_reported, began_epoch);
+    }
 }
 
 #[test]
