@@ -331,9 +331,9 @@ impl Cluster {
             command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}n{slot}")]);
         }
         let mut dashboard = None;
-        for (option, ports) in gateways::load(&files) {
-            let Some(&port) = ports.get(slot as usize - 1) else { continue };
-            if !gateways::is_free(port) {
+        for (option, chosen) in gateways::load(&files) {
+            let Some(&port) = chosen.get(slot as usize - 1) else { continue };
+            if !ports::is_port_free(port) {
                 let advice = self.advice_for_taken_port();
                 print_message(&format!(
                     "warning: node {slot} runs without {option}, because another program has taken \

@@ -4,12 +4,13 @@
 //! stopped machine of another cluster, whose clients would then read and write here.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::Path;
 
 use quorate_cli_io::address::{ETCD_PORT, MQTT_PORT};
 use quorate_cli_io::exit::Failure;
 use quorate_cli_io::output::print_message;
+
+use crate::ports::is_port_free;
 
 /// The ports that the last start of the cluster has chosen. Its machines take them again when they restart.
 const FILE: &str = "gateways.json";
@@ -71,13 +72,13 @@ pub(crate) fn choose(
         // A smaller cluster must also notice the running machines of one with the default size.
         let mut candidates = Vec::from_iter(kind.candidates(machines.max(3)));
         candidates.sort_by_key(|ports| ports.first() != former);
-        let ports = candidates.into_iter().find(|ports| ports.iter().copied().all(is_free));
+        let ports = candidates.into_iter().find(|ports| ports.iter().copied().all(is_port_free));
         if let Some(former) = former
             && ports.as_ref().is_none_or(|ports| !ports.contains(former))
         {
             print_message(&format!(
-                "warning: another program has taken a port of {}, so this cluster is no longer at \
-                 127.0.0.1:{former}; update the addresses in your clients",
+                "warning: another cluster or program has taken a port of {}, so this cluster is no \
+                 longer at 127.0.0.1:{former}; update the addresses in your clients",
                 kind.option
             ));
         }
@@ -91,10 +92,6 @@ pub(crate) fn choose(
 pub(crate) fn load(dir: &Path) -> GatewayPorts {
     let text = std::fs::read_to_string(dir.join(FILE));
     text.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
-}
-
-pub(crate) fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 
 #[cfg(test)]

@@ -77,21 +77,20 @@ pub fn for_observer(
     let default = has_defaults.then(|| at(OBSERVER_PORT + u16::try_from(slot).unwrap_or(1) - 1));
     let others = std::iter::repeat_with(spare).take(ATTEMPTS_MAX).map(at);
     // Skip the ports of machines that are down, which need them again when they restart.
-    let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
+    let is_free = |at: &String| !machines.contains(at) && can_bind(at);
     let found = before.into_iter().chain(default).chain(others).find(is_free);
     found.ok_or_else(|| Failure::unavailable("cannot find a free port on 127.0.0.1"))
 }
 
 /// Chooses one address per machine: consecutive ports from `first` if all are free, otherwise spare ports.
 pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
-    let is_free = |at: &String| TcpListener::bind(at).is_ok();
-    let defaults: Vec<_> = (first..).take(machines as usize).map(at).collect();
-    if defaults.iter().all(is_free) {
-        return Ok(defaults);
+    let defaults = (first..).take(machines as usize);
+    if defaults.clone().all(is_port_free) {
+        return Ok(defaults.map(at).collect());
     }
     let mut chosen = BTreeSet::new();
-    for address in std::iter::repeat_with(spare).take(ATTEMPTS_MAX).map(at).filter(is_free) {
-        chosen.insert(address);
+    for port in std::iter::repeat_with(spare).take(ATTEMPTS_MAX).filter(|it| is_port_free(*it)) {
+        chosen.insert(at(port));
         if chosen.len() == machines as usize {
             return Ok(chosen.into_iter().collect());
         }
@@ -137,8 +136,15 @@ fn random() -> u16 {
 
 /// Returns whether a server's port and the following port, for its node, are both free.
 pub fn is_free(server: &str) -> bool {
-    let is_free = |address: &str| TcpListener::bind(address).is_ok();
-    is_free(server) && node_beside(server).is_some_and(|node| is_free(&node))
+    can_bind(server) && node_beside(server).is_some_and(|node| can_bind(&node))
+}
+
+pub(crate) fn is_port_free(port: u16) -> bool {
+    can_bind(&at(port))
+}
+
+fn can_bind(address: &str) -> bool {
+    TcpListener::bind(address).is_ok()
 }
 
 #[cfg(test)]

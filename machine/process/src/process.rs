@@ -115,7 +115,8 @@ impl Process {
     }
 
     /// Opens a gateway's port, with the same TLS requirement as the main port. In a child of `quorate up`, returns
-    /// `None` if the port is already in use, because such a cluster runs without the gateways whose ports are taken.
+    /// `None` if the port is in use. `up` has just found it free, but another user's `up` may be checking it at this
+    /// moment, and that must not stop the cluster.
     pub fn open_gateway_port(&self, address: &str, flag: &str) -> Result<Option<Port>, Error> {
         Exposure::check(&self.options, address)?.warn(address);
         match (Port::open(address, flag), &self.mode) {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/cluster.json                  the runtime file: processes and addresses, while the cluster runs
+//! DIR/gateways.json                 the etcd, MQTT and HTTP ports; reused at the next start if free
 //! DIR/node-1, DIR/node-2, ...       data
 //! DIR/node-1.log, ...               logs
 //! DIR/observer-1, observer-1.log    the same for observers
