@@ -134,6 +134,12 @@ fn a_watch_waits_for_keys_that_return_to_a_shard() {
     assert_eq!(run_one(Subject::Shards, 179_944_214_306_675, false).1, None);
 }
 
+/// Regression test: a deposed coordinator of the first shard answers a resumed shard with a map that lists its predecessor.
+#[test]
+fn a_stale_map_does_not_suspend_a_resumed_shard() {
+    assert_eq!(run_one(Subject::Shards, 179_956_705_405_945, false).1, None);
+}
+
 #[test]
 fn a_few_seeds_of_shards_run_without_a_violation() {
     let batch = run_seeds(Subject::Shards, 1..101, 2, false);

@@ -259,8 +259,8 @@ fn explain(obstacle: Obstacle) -> Failure {
         "`quorate shard add ADDRESSES --replaces 1`, with the addresses of shard 1";
     match obstacle {
         Obstacle::NoMap(shard) => Failure::unavailable(format!(
-            "{shard} has not received the shard map and the users; check that the machines of the \
-             other shards can reach its machines"
+            "{shard} has not received the current shard map and the users; check that the machines of \
+             the other shards can reach its machines"
         )),
         Obstacle::AheadOfFirst(shard) => Failure::unavailable(format!(
             "shard 1 has not caught up with the shard map and the users of {shard}; check that \

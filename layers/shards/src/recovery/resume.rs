@@ -33,7 +33,7 @@ pub enum Step {
 /// The reason why there is no plan yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// This shard has not received the map and the users yet.
+    /// This shard has not received the current map and the users yet.
     NoMap(ShardId),
     /// This shard has a newer map or newer users than the suspended first shard, or is missing from the survey.
     AheadOfFirst(ShardId),
@@ -160,7 +160,9 @@ fn obstacle(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Option<Obstac
             return Some(Obstacle::Moving(*shard));
         }
     }
-    None
+    // With an older map, the shard would take a stale copy that lists its predecessor for news, and suspend itself again.
+    let first = statuses.get(&ShardId::FIRST).filter(|it| !it.is_suspended)?;
+    (own.is_suspended && own.map.version < first.map.version).then_some(Obstacle::NoMap(id))
 }
 
 /// Returns a `Fence` that a shard still needs. A slice could otherwise arrive after the survey, because its source has

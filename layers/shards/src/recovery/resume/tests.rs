@@ -1,3 +1,4 @@
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::shard_recovery::RecoveryStatus;
 use quorate_protocol::shard::{Owner, Site, TenureEnd};
@@ -84,6 +85,16 @@ fn a_move_to_a_lost_shard_is_cancelled_first() {
     source.order = Some((from_m(), TWO));
     let cancel = ShardCommand::Cancel { number: None, why: None };
     assert_eq!(next_step(ONE, &[TWO], &[(ONE, source)].into()), Step::Send(ONE, cancel));
+}
+
+#[test]
+fn a_shard_waits_for_the_map_of_a_serving_first_shard() {
+    let mut statuses: Statuses = [suspended(ONE, &[(Range::all(), 0)]), suspended(TWO, &[])].into();
+    statuses.get_mut(&ONE).unwrap().map.version = EntryId::new(1, 9);
+    // A suspended first shard spreads no map.
+    ready(TWO, &statuses);
+    statuses.get_mut(&ONE).unwrap().is_suspended = false;
+    assert_eq!(next_step(TWO, &[], &statuses), Step::Wait(Obstacle::NoMap(TWO)));
 }
 
 #[test]
