@@ -16,7 +16,7 @@ use quorate_protocol::rpc::registry::{
     ServerStatus, SettingChange,
 };
 use quorate_protocol::settings::Settings;
-use quorate_protocol::view::{Registration, node_beside};
+use quorate_protocol::view::Registration;
 use quorate_transport::dial::leader::ask_leader;
 use quorate_transport::dial::link::REDIAL_MS_MIN;
 use quorate_transport::dial::stub::{
@@ -26,7 +26,7 @@ use quorate_transport::{CallError, ConnectError};
 use tokio::time::Instant;
 
 use crate::error::{NoServer, NoStatus, OperatorError};
-use crate::probe::{Patience, Probed};
+use crate::probe::{Patience, Probed, is_advertised};
 
 /// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
@@ -38,7 +38,7 @@ const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 /// handshake for several seconds.
 const CROWDED_TIMEOUTS: u32 = 10;
 
-/// The most to which that factor extends a timeout.
+/// That factor extends no timeout beyond this time.
 const CROWDED_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The status of a cluster, collected from the processes that responded.
@@ -585,17 +585,10 @@ fn is_outside(
     servers: &[(String, ServerStatus)],
     nodes: &BTreeMap<String, NodeId>,
 ) -> bool {
-    let is_advertised = |address: &String| {
-        let names = |(_, it): &(String, ServerStatus)| {
-            it.address == *address || it.servers.iter().any(|member| member.address == *address)
-        };
-        // The registry records client addresses only for nodes. So recognize a server's client address by the node on
-        // the next port.
-        let is_beside_node = node_beside(address).is_some_and(|node| nodes.contains_key(&node));
-        servers.iter().any(names) || nodes.contains_key(address) || is_beside_node
-    };
-    let has_answer = !servers.is_empty() || !nodes.is_empty();
-    has_answer && !given.iter().any(is_advertised)
+    let servers = servers.iter().map(|(_, status)| status);
+    let has_answer = servers.len() > 0 || !nodes.is_empty();
+    let is_node = |address: &str| nodes.contains_key(address);
+    has_answer && !given.iter().any(|address| is_advertised(address, servers.clone(), is_node))
 }
 
 /// Adds the addresses of these nodes.

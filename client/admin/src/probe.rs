@@ -61,10 +61,35 @@ pub(crate) struct Patience {
 impl Patience {
     pub(crate) fn waits_for(&self, address: &str, is_node: bool) -> bool {
         let is_needed = |server: &ServerStatus| {
-            let beside = node_beside(address);
-            server.servers.iter().any(|member| member.address == address)
-                || server.nodes.values().any(|it| Some(it.for_clients()) == beside.as_deref())
+            let has_node = |at: &str| server.nodes.values().any(|it| it.for_clients() == at);
+            (is_node || is_advertised(address, [server], has_node)) && !is_evicted(address, server)
         };
-        !self.failed.contains(address) && (is_node || self.server.get().is_none_or(is_needed))
+        !self.failed.contains(address) && self.server.get().is_none_or(is_needed)
     }
+}
+
+/// Returns whether `address` belongs to a machine whose node is not a member. A crowd of clients evicts no member.
+fn is_evicted(address: &str, server: &ServerStatus) -> bool {
+    let Some(view) = &server.active else { return false };
+    let beside = node_beside(address);
+    let is_here = |at: &str| at == address || Some(at) == beside.as_deref();
+    let nodes =
+        server.nodes.iter().filter(|(_, it)| is_here(it.for_clients()) || is_here(&it.address));
+    let mut nodes = nodes.map(|(node, _)| *node).peekable();
+    nodes.peek().is_some() && nodes.all(|node| !view.members.contains(node))
+}
+
+/// Returns whether the cluster advertises `address` for a server or a node. It does not advertise a tunnel.
+pub(crate) fn is_advertised<'a>(
+    address: &str,
+    servers: impl IntoIterator<Item = &'a ServerStatus>,
+    has_node: impl Fn(&str) -> bool,
+) -> bool {
+    let names = |it: &ServerStatus| {
+        it.address == address || it.servers.iter().any(|member| member.address == address)
+    };
+    // The registry records client addresses only for nodes. So recognize a server's client address by the node on the
+    // next port.
+    let is_beside_node = node_beside(address).is_some_and(|node| has_node(&node));
+    servers.into_iter().any(names) || has_node(address) || is_beside_node
 }

@@ -293,19 +293,36 @@ fn a_dead_tunnel_beside_a_working_one_costs_status_only_its_timeout() {
     assert_eq!(serde_json::from_str::<serde_json::Value>(&status).unwrap()["serves"], true);
 }
 
+/// Kills a machine, and closes every connection to its ports, as a proxy in front of it would.
+fn kill_behind_proxy(fleet: &mut Fleet, machine: usize) {
+    fleet.kill(machine);
+    let server = &fleet.addresses[machine];
+    for address in [server, &node_beside(server).unwrap()] {
+        let proxy = TcpListener::bind(address).unwrap();
+        std::thread::spawn(move || proxy.incoming().for_each(drop));
+    }
+}
+
 #[test]
-fn status_is_recent_after_waiting_for_a_dead_machine_behind_a_proxy() {
+fn status_waits_only_for_a_member_behind_a_proxy_and_then_asks_the_others_again() {
     let mut fleet = Fleet::founded(3);
-    let [proxied, other] = [1, 2].map(|it| (fleet.coordinator() + it) % 3);
-    fleet.kill(proxied);
-    let proxy = TcpListener::bind(node_beside(&fleet.addresses[proxied]).unwrap()).unwrap();
-    std::thread::spawn(move || proxy.incoming().for_each(drop));
-    let status = fleet.command(&["status"]).spawn().unwrap();
-    // By now, `status` has the answers of the other two, and waits for the first.
+    let [last, evicted, member] = [0, 1, 2].map(|it| (fleet.coordinator() + it) % 3);
+    kill_behind_proxy(&mut fleet, evicted);
+    wait_until("it is evicted", || {
+        fleet.status()["members"].as_array().is_some_and(|it| it.len() == 2)
+    });
+    let began = Instant::now();
+    assert_eq!(fleet.status()["serves"], true);
+    assert!(began.elapsed() < Duration::from_secs(8));
+
+    // Without a majority, this one stays a member.
+    kill_behind_proxy(&mut fleet, member);
+    let status = fleet.command(&["status", "--json"]).spawn().unwrap();
+    // By now, `status` has the answer of the last machine, and waits for the member.
     std::thread::sleep(Duration::from_secs(3));
-    fleet.kill(other);
-    let status = status.wait_with_output().unwrap();
-    assert_eq!(status.status.code(), Some(5), "{}", stdout(&status));
+    fleet.kill(last);
+    let status = stdout(&status.wait_with_output().unwrap());
+    assert!(!status.contains(r#""reachable":true"#), "{status}");
 }
 
 #[test]
@@ -317,6 +334,16 @@ fn doctor_does_not_suggest_quorate_up_for_a_real_cluster() {
         assert!(!said.contains("quorate up"), "{said}");
         said.contains("machine-down.md")
     });
+}
+
+#[test]
+fn doctor_does_not_call_a_cluster_unavailable_if_it_knows_only_a_dead_machine() {
+    let mut fleet = Fleet::founded(3);
+    fleet.kill(0);
+    let doctor = fleet.run(&["doctor", "--server", &fleet.addresses[0], "--timeout", "1s"]);
+    let said = stdout(&doctor);
+    assert!(said.contains("[cluster_unknown]") && !said.contains("is unavailable"), "{said}");
+    assert_eq!(doctor.status.code(), Some(5));
 }
 
 #[test]

@@ -83,6 +83,14 @@ impl Health {
         if self.is_unknown() {
             return Some(kinds::CLUSTER_UNKNOWN.found(why));
         }
+        if !self.reached() {
+            let what = "no machine answers this client, so it cannot tell whether the cluster is available";
+            let remedy = self.majority_remedy().unwrap_or(
+                "list all machines in --server, and check the network to them; if they are down, see \
+                 docs/runbooks/quorum-lost.md",
+            );
+            return Some(kinds::CLUSTER_UNKNOWN.found(what).remedy(remedy));
+        }
         let finding =
             kinds::CLUSTER_UNAVAILABLE.found(format!("the cluster is unavailable: {why}"));
         if let Some(disagreement) = self.disagreement() {
