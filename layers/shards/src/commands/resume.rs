@@ -183,7 +183,7 @@ impl Resume<'_> {
 
     /// Waits until nothing stands in the way of a plan. Changes nothing.
     async fn wait_for_plan(&self) -> Result<(Shards, Statuses, Plan), Failure> {
-        let deadline = Instant::now() + self.timeout.max(SETTLE_TIME);
+        let mut deadline = None;
         loop {
             // Read the map each time, because a first shard that has lost data learns of more shards.
             let failure = match self.open_with_successors().await {
@@ -203,7 +203,9 @@ impl Resume<'_> {
                 Err(failure) if failure.is(Code::Unavailable) => failure,
                 Err(failure) => return Err(failure),
             };
-            if Instant::now() >= deadline {
+            // The first round admits the successors, which can take seconds. Only then does the map start to spread.
+            let now = Instant::now();
+            if now >= *deadline.get_or_insert(now + self.timeout.max(SETTLE_TIME)) {
                 return Err(failure);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -260,7 +262,7 @@ fn explain(obstacle: Obstacle) -> Failure {
     match obstacle {
         Obstacle::NoMap(shard) => Failure::unavailable(format!(
             "{shard} has not received the current shard map and the users; check that the machines of \
-             the other shards can reach its machines"
+             the other shards can reach its machines, and try again"
         )),
         Obstacle::AheadOfFirst(shard) => Failure::unavailable(format!(
             "shard 1 has not caught up with the shard map and the users of {shard}; check that \
