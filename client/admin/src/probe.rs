@@ -62,14 +62,17 @@ impl Patience {
     pub(crate) fn waits_for(&self, address: &str, is_node: bool) -> bool {
         let is_needed = |server: &ServerStatus| {
             let has_node = |at: &str| server.nodes.values().any(|it| it.for_clients() == at);
-            (is_node || is_advertised(address, [server], has_node)) && !is_evicted(address, server)
+            (is_node || is_advertised(address, [server], has_node)) && !is_given_up(address, server)
         };
         !self.failed.contains(address) && self.server.get().is_none_or(is_needed)
     }
 }
 
-/// Returns whether `address` belongs to a machine whose node is not a member. A crowd of clients evicts no member.
-fn is_evicted(address: &str, server: &ServerStatus) -> bool {
+/// Returns whether the cluster itself has lost the machine at `address`. A crowd of clients does not cause that.
+fn is_given_up(address: &str, server: &ServerStatus) -> bool {
+    if server.servers.iter().any(|it| it.address == address && !it.heard) {
+        return true;
+    }
     let Some(view) = &server.active else { return false };
     let beside = node_beside(address);
     let is_here = |at: &str| at == address || Some(at) == beside.as_deref();

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-use quorate_harness::{Fleet, Outside, stderr, stdout, wait_until};
+use quorate_harness::{Fleet, Outside, has_finding, stderr, stdout, wait_until};
 use quorate_protocol::view::node_beside;
 use rustix::process::Signal;
 
@@ -326,6 +326,19 @@ fn status_waits_only_for_a_member_behind_a_proxy_and_then_asks_the_others_again(
 }
 
 #[test]
+fn status_does_not_wait_for_a_dead_witness_behind_a_proxy() {
+    let mut fleet = Fleet::new(3);
+    fleet.start(0, 3, &[]);
+    fleet.start(1, 3, &[]);
+    fleet.start(2, 3, &["--witness"]);
+    kill_behind_proxy(&mut fleet, 2);
+    wait_until("the witness is missed", || has_finding(&fleet.status(), "server_down"));
+    let began = Instant::now();
+    fleet.status();
+    assert!(began.elapsed() < Duration::from_secs(8));
+}
+
+#[test]
 fn doctor_does_not_suggest_quorate_up_for_a_real_cluster() {
     let mut fleet = Fleet::founded(3);
     fleet.kill((fleet.coordinator() + 1) % 3);
@@ -344,6 +357,8 @@ fn doctor_does_not_call_a_cluster_unavailable_if_it_knows_only_a_dead_machine() 
     let said = stdout(&doctor);
     assert!(said.contains("[cluster_unknown]") && !said.contains("is unavailable"), "{said}");
     assert_eq!(doctor.status.code(), Some(5));
+    let status = stdout(&fleet.run(&["status", "--json", "--server", &fleet.addresses[0]]));
+    assert!(status.contains(r#""serves_is_unknown":true"#), "{status}");
 }
 
 #[test]

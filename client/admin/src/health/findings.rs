@@ -80,16 +80,16 @@ impl Health {
             let what = format!("the observer is not following its cluster: {why}");
             return Some(kinds::OBSERVER_NOT_FOLLOWING.found(what));
         }
-        if self.is_unknown() {
-            return Some(kinds::CLUSTER_UNKNOWN.found(why));
-        }
         if !self.reached() {
-            let what = "no machine answers this client, so it cannot tell whether the cluster is available";
+            let what = "no machine has sent its status, so this client cannot tell whether the cluster is available";
             let remedy = self.majority_remedy().unwrap_or(
                 "list all machines in --server, and check the network to them; if they are down, see \
                  docs/runbooks/quorum-lost.md",
             );
             return Some(kinds::CLUSTER_UNKNOWN.found(what).remedy(remedy));
+        }
+        if self.is_unknown() {
+            return Some(kinds::CLUSTER_UNKNOWN.found(why));
         }
         let finding =
             kinds::CLUSTER_UNAVAILABLE.found(format!("the cluster is unavailable: {why}"));
