@@ -325,7 +325,7 @@ impl<'a> Registry<'a> {
         let node = parts.nodes.iter().last();
         let health = Health::take(&self.client, self.timeout).await;
         if let Some(why) = health.outage() {
-            return Err(AdminError::unavailable(format!("the cluster is unavailable: {why}")));
+            return Err(AdminError::unavailable(format!("cannot drain {name} now: {why}")));
         }
         if !health.can_do_without(parts.server.as_deref(), node) {
             return Err(AdminError::refused(format!(

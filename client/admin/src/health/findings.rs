@@ -81,12 +81,11 @@ impl Health {
             return Some(kinds::OBSERVER_NOT_FOLLOWING.found(what));
         }
         if !self.reached() {
-            let what = "no machine has sent its status, so this client cannot tell whether the cluster is available";
             let remedy = self.majority_remedy().unwrap_or(
                 "list all machines in --server, and check the network to them; if they are down, see \
                  docs/runbooks/quorum-lost.md",
             );
-            return Some(kinds::CLUSTER_UNKNOWN.found(what).remedy(remedy));
+            return Some(kinds::CLUSTER_UNKNOWN.found(why).remedy(remedy));
         }
         if self.is_unknown() {
             return Some(kinds::CLUSTER_UNKNOWN.found(why));

@@ -150,7 +150,7 @@ impl Health {
         let mut all = to_json(HealthJson {
             view: self.view.as_ref().map(view_json).unwrap_or_default(),
             serves: self.outage().is_none(),
-            serves_is_unknown: self.is_unknown() || !self.reached(),
+            serves_is_unknown: self.is_unknown(),
             may_lose: self.may_lose(),
             machines: self.server().map(|server| server.size),
             copies: self.server().map(|server| server.copies),

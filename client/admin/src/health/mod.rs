@@ -175,8 +175,13 @@ impl Health {
             return self.observers_outage();
         }
         if self.is_unknown() {
-            let why = "this client cannot reach the coordinator, and no reachable process knows \
-                whether the coordinator is active";
+            let why = if self.reached() {
+                "this client cannot reach the coordinator, and no reachable process knows whether the \
+                 coordinator is active"
+            } else {
+                "no machine has sent its status, so this client cannot tell whether the cluster is \
+                 available"
+            };
             return Some(why.to_owned());
         }
         let Some(view) = &self.view else {

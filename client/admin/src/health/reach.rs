@@ -80,10 +80,10 @@ impl Health {
     /// Returns true if this client cannot determine whether the cluster is available. [`outage`](Self::outage) then
     /// gives the reason.
     pub fn is_unknown(&self) -> bool {
+        let Some(view) = &self.view else { return !self.reached() };
         if !self.may_lack_route || self.is_of_observers() {
             return false;
         }
-        let Some(view) = &self.view else { return !self.reached() };
         let has_no_word = self.is_out_of_reach(view.coordinator) && !self.serves_unseen(view);
         has_no_word && self.lost_majority().is_none()
     }

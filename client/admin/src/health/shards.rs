@@ -278,7 +278,7 @@ impl ShardHealth {
         let Some(why) = self.outage() else {
             return self.health.findings(None).into_iter().map(|it| it.at(id)).collect();
         };
-        if self.health.is_unknown() {
+        if self.is_unknown() {
             let what = format!("this client cannot reach {id}, so its state is unknown");
             return vec![kinds::SHARD_UNAVAILABLE.found(what).remedy(CHECK_NETWORK)];
         }
@@ -297,6 +297,11 @@ impl ShardHealth {
         }
         let see = format!("see `quorate doctor --server {servers}`");
         vec![if self.health.reached() { finding.remedy(see) } else { finding }]
+    }
+
+    /// A shard whose machines are all silent counts as down, unless this client may have no route to them.
+    fn is_unknown(&self) -> bool {
+        self.health.may_lack_route && self.health.is_unknown()
     }
 
     /// Returns why the shard is unavailable, or `None` if it is available.
@@ -328,7 +333,7 @@ impl ShardHealth {
         let is_displaced = |it: &Finding| it.code == kinds::SHARD_DISPLACED.code;
         match &self.status {
             _ if self.is_recovered => "suspended",
-            _ if self.health.is_unknown() => "unknown",
+            _ if self.is_unknown() => "unknown",
             _ if self.outage().is_some() => "down",
             Some(status) if status.is_suspended => "suspended",
             None if node.is_some_and(|it| it.is_suspended) => "suspended",
