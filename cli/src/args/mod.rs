@@ -316,8 +316,8 @@ pub(crate) struct Status {
     /// Print the status every second until interrupted
     #[arg(short, long, env = "QUORATE_WATCH", value_parser = FalseyValueParser::new())]
     pub(crate) watch: bool,
-    /// The timeout for each process to respond, such as 500ms or 2s. A member of the cluster that closes connections, as
-    /// a crowded one does, gets ten times as long, but no more than 10 s
+    /// The timeout for each process to respond, such as 500ms or 2s. For a member of the cluster that closes
+    /// connections, as a crowded one does, a timeout below 10s is extended tenfold, up to 10s
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
@@ -329,8 +329,8 @@ pub(crate) struct Status {
 pub(crate) struct Events {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-    /// The timeout for each process to respond, such as 500ms or 2s. A member of the cluster that closes connections, as
-    /// a crowded one does, gets ten times as long, but no more than 10 s
+    /// The timeout for each process to respond, such as 500ms or 2s. For a member of the cluster that closes
+    /// connections, as a crowded one does, a timeout below 10s is extended tenfold, up to 10s
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) timeout: Duration,

@@ -38,7 +38,7 @@ const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 /// handshake for several seconds.
 const CROWDED_TIMEOUTS: u32 = 10;
 
-/// That factor extends no timeout beyond this time.
+/// The longest wait for a process that closes connections, unless the user's own timeout is longer.
 const CROWDED_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// The status of a cluster, collected from the processes that responded.

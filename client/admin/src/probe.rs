@@ -68,7 +68,8 @@ impl Patience {
     }
 }
 
-/// Returns whether the cluster itself has lost the machine at `address`. A crowd of clients does not cause that.
+/// Returns whether the cluster works without the machine at `address`: the other servers do not hear it, or its node is
+/// outside the view, because it was evicted or is still joining.
 fn is_given_up(address: &str, server: &ServerStatus) -> bool {
     if server.servers.iter().any(|it| it.address == address && !it.heard) {
         return true;

@@ -321,8 +321,10 @@ fn status_waits_only_for_a_member_behind_a_proxy_and_then_asks_the_others_again(
     // By now, `status` has the answer of the last machine, and waits for the member.
     std::thread::sleep(Duration::from_secs(3));
     fleet.kill(last);
-    let status = stdout(&status.wait_with_output().unwrap());
+    let output = status.wait_with_output().unwrap();
+    let status = stdout(&output);
     assert!(!status.contains(r#""reachable":true"#), "{status}");
+    assert_eq!(output.status.code(), Some(5), "{status}");
 }
 
 #[test]
